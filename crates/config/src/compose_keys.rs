@@ -44,6 +44,7 @@ pub enum KeySupport {
     Absent,
 }
 
+/// A Compose key and its support in Orca.
 #[derive(Debug, Clone, Copy)]
 pub struct Key {
     pub name: &'static str,
@@ -75,7 +76,7 @@ const fn same(name: &'static str) -> Key {
     Key { name, fate: KeySupport::Same, ours: name, remark: "", hint: None }
 }
 
-const fn same_but(name: &'static str, remark: &'static str) -> Key {
+const fn same_with_remark(name: &'static str, remark: &'static str) -> Key {
     Key { name, fate: KeySupport::Same, ours: name, remark, hint: None }
 }
 
@@ -95,7 +96,7 @@ const fn absent(name: &'static str, remark: &'static str) -> Key {
     Key { name, fate: KeySupport::Absent, ours: "", remark, hint: None }
 }
 
-const fn build_key(name: &'static str) -> Key {
+const fn unsupported_build_key(name: &'static str) -> Key {
     absent(name, NO_BUILD_OPTION)
 }
 
@@ -162,7 +163,7 @@ impl Section {
 const ONE_NETWORK: &str = "all services of a project share one network and reach each other by name";
 const CPU_SHARE: &str = "only the number of CPUs can be limited; set `cpu` in `[service.resources]`";
 const MEMORY_ONLY: &str = "only total memory can be limited; set `memory` in `[service.resources]`";
-const DOCKER_DECIDES: &str = "containers use the Docker engine's default, which cannot be changed per service";
+const DOCKER_DEFAULT: &str = "containers use the Docker engine's default, which cannot be changed per service";
 const DNS: &str = "containers use Orca's DNS, which forwards to the host's resolver; configure DNS on the host";
 const DEVICES: &str = "devices can be mapped only by path; list them in the service's `devices`";
 const GPUS: &str = "NVIDIA and AMD GPUs only; `all` becomes one GPU, and `device_ids` become a count";
@@ -241,15 +242,15 @@ const SERVICE: &[Key] = &[
     needless("annotations", NO_LABELS),
     needless("attach", "`orca logs NAME` shows the output of any service"),
     absent("blkio_config", "disk I/O cannot be limited per service; limit it on the host"),
-    same_but("build", "the image is built on a node, and `image` is ignored"),
-    same_but(
+    same_with_remark("build", "the image is built on a node, and `image` is ignored"),
+    same_with_remark(
         "cap_add",
         "capabilities beyond Docker's defaults require the admin role and `[policy] allow_host` in cluster.toml",
     ),
     same("cap_drop"),
-    absent("cgroup", DOCKER_DECIDES),
-    absent("cgroup_parent", DOCKER_DECIDES),
-    same_but("command", "always a list; a string is split by shell rules"),
+    absent("cgroup", DOCKER_DEFAULT),
+    absent("cgroup_parent", DOCKER_DEFAULT),
+    same_with_remark("command", "always a list; a string is split by shell rules"),
     renamed("configs", "[[service.file]]", "").with_hint(FILE_HINT),
     renamed("container_name", "aliases", "the name resolves within the project").with_hint(ALIAS_HINT),
     differs("cpu_count", "resources.cpu", "also reserved on the node").with_hint(CPU_HINT),
@@ -266,14 +267,14 @@ const SERVICE: &[Key] = &[
     renamed("deploy", "", "see below"),
     absent("develop", "files are not watched; rebuild the image and run `orca deploy`"),
     absent("device_cgroup_rules", DEVICES),
-    same_but("devices", "each requires the admin role and `[policy] allow_host` in cluster.toml"),
+    same_with_remark("devices", "each requires the admin role and `[policy] allow_host` in cluster.toml"),
     absent("dns", DNS),
     absent("dns_opt", DNS),
     absent("dns_search", DNS),
     absent("domainname", "there is no separate domain name; put the fully qualified name in `hostname`"),
     absent("driver_opts", ADDRESSES),
     same("entrypoint"),
-    same_but("env_file", "a file that contains secrets is converted to `env`, with secret references"),
+    same_with_remark("env_file", "a file that contains secrets is converted to `env`, with secret references"),
     renamed("environment", "env", "values that look like secrets become `${secrets.NAME}`")
         .with_hint("add a `[service.env]` table with one `NAME = \"value\"` line per variable"),
     differs(
@@ -295,13 +296,13 @@ const SERVICE: &[Key] = &[
             "set `health = \"/path\"` for an HTTP service; otherwise add a `[service.readiness]` table with \
          `exec = [\"pg_isready\"]`",
         ),
-    same_but("hostname", "also becomes an alias"),
+    same_with_remark("hostname", "also becomes an alias"),
     same("image"),
     differs("init", "init", "enabled by default, unless the image has its own init"),
-    absent("ipc", DOCKER_DECIDES),
+    absent("ipc", DOCKER_DEFAULT),
     absent("isolation", "it applies only to Windows containers"),
     absent("label_file", "label files are not read; list the labels in `labels`"),
-    same_but("labels", "Traefik routers become `domain`, `routes`, `basic_auth` and `allow`"),
+    same_with_remark("labels", "Traefik routers become `domain`, `routes`, `basic_auth` and `allow`"),
     renamed("links", "aliases", "an alias resolves for all services of the project; the linked service starts first")
         .with_hint(ALIAS_HINT),
     renamed(
@@ -325,7 +326,7 @@ const SERVICE: &[Key] = &[
     needless("networks", ONE_NETWORK),
     absent("oom_kill_disable", MEMORY_ONLY),
     absent("oom_score_adj", MEMORY_ONLY),
-    absent("pid", DOCKER_DECIDES),
+    absent("pid", DOCKER_DEFAULT),
     absent("pids_limit", PIDS),
     absent("platform", "the node's platform is used; select nodes with `[service.placement]`"),
     differs(
@@ -343,7 +344,7 @@ const SERVICE: &[Key] = &[
         "pre_stop",
         "hooks are not supported; handle SIGTERM in the process, and set the grace period with `stop_grace_secs`",
     ),
-    same_but("privileged", "requires the admin role and `[policy] allow_host` in cluster.toml"),
+    same_with_remark("privileged", "requires the admin role and `[policy] allow_host` in cluster.toml"),
     differs("profiles", "", "a service is imported only if one of its profiles is selected with `--profile`")
         .with_hint("remove it, and select services on the command line: `orca deploy NAME NAME`"),
     absent(
@@ -353,27 +354,27 @@ const SERVICE: &[Key] = &[
     same("pull_policy"),
     same("read_only"),
     differs("restart", "", RESTARTS).with_hint(RESTART_HINT),
-    absent("runtime", DOCKER_DECIDES),
+    absent("runtime", DOCKER_DEFAULT),
     renamed("scale", "replicas", "").with_hint("set `replicas = 3`; change it at any time with `orca scale NAME 3`"),
     renamed("secrets", "[[service.file]]", "mounted at the same path, /run/secrets/NAME").with_hint(
         "add `NAME = \"${secrets.NAME}\"` to `[service.env]`; with `secrets_as = \"files\"` it is \
          mounted as a file in /run/secrets",
     ),
-    absent("security_opt", DOCKER_DECIDES),
+    absent("security_opt", DOCKER_DEFAULT),
     same("shm_size"),
     needless("stdin_open", NO_TERMINAL),
     renamed("stop_grace_period", "deploy.stop_grace_secs", "")
         .with_hint("set `stop_grace_secs = 10` in `[service.deploy]`"),
     same("stop_signal"),
     absent("storage_opt", "the size of a container's writable layer cannot be limited"),
-    same_but("sysctls", "each requires the admin role and `[policy] allow_host` in cluster.toml"),
+    same_with_remark("sysctls", "each requires the admin role and `[policy] allow_host` in cluster.toml"),
     same("tmpfs"),
     needless("tty", NO_TERMINAL),
     same("ulimits"),
     absent("use_api_socket", "mount /var/run/docker.sock instead, which becomes `docker_socket`"),
     same("user"),
-    absent("userns_mode", DOCKER_DECIDES),
-    absent("uts", DOCKER_DECIDES),
+    absent("userns_mode", DOCKER_DEFAULT),
+    absent("uts", DOCKER_DEFAULT),
     renamed("volumes", "[[service.volume]]", "or `[[service.file]]`; see [bind mounts](#bind-mounts)")
         .with_hint(VOLUME_HINT),
     absent("volumes_from", "volumes are not inherited; add a `[[service.volume]]` with the same `name`"),
@@ -478,29 +479,29 @@ const BUILD: &[Key] = &[
     renamed("context", "build.path", "a Git URL becomes `repo`, `branch` and `path`")
         .with_hint("write `path = \"./DIRECTORY\"`, or `repo` for a Git repository"),
     renamed("dockerfile", "build.dockerfile", ""),
-    build_key("additional_contexts"),
+    unsupported_build_key("additional_contexts"),
     renamed("args", "build.args", "stored in plain text"),
-    build_key("cache_from"),
-    build_key("cache_to"),
+    unsupported_build_key("cache_from"),
+    unsupported_build_key("cache_to"),
     absent("dockerfile_inline", "save the text as a file, and name that in `dockerfile`"),
-    build_key("entitlements"),
-    build_key("extra_hosts"),
-    build_key("isolation"),
-    build_key("labels"),
-    build_key("network"),
-    build_key("no_cache"),
-    build_key("no_cache_filter"),
-    build_key("platforms"),
-    build_key("privileged"),
-    build_key("provenance"),
-    build_key("pull"),
-    build_key("sbom"),
+    unsupported_build_key("entitlements"),
+    unsupported_build_key("extra_hosts"),
+    unsupported_build_key("isolation"),
+    unsupported_build_key("labels"),
+    unsupported_build_key("network"),
+    unsupported_build_key("no_cache"),
+    unsupported_build_key("no_cache_filter"),
+    unsupported_build_key("platforms"),
+    unsupported_build_key("privileged"),
+    unsupported_build_key("provenance"),
+    unsupported_build_key("pull"),
+    unsupported_build_key("sbom"),
     renamed("secrets", "build.secrets", "the values are stored as cluster secrets"),
-    build_key("shm_size"),
-    build_key("ssh"),
-    build_key("tags"),
+    unsupported_build_key("shm_size"),
+    unsupported_build_key("ssh"),
+    unsupported_build_key("tags"),
     renamed("target", "build.target", ""),
-    build_key("ulimits"),
+    unsupported_build_key("ulimits"),
 ];
 
 const DEPLOY: &[Key] = &[

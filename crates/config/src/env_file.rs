@@ -7,56 +7,61 @@ use orca_model::spec::template::REFERENCE;
 /// span lines, which end in LF in the result. The error is a line number.
 pub fn assignments(text: &str) -> Result<Vec<(&str, String)>, usize> {
     let lines: Vec<&str> = text.trim_start_matches('\u{feff}').lines().collect();
-    let (mut pairs, mut read) = (Vec::new(), 0);
-    while let Some(line) = lines.get(read) {
-        read += 1;
+    let mut pairs = Vec::new();
+    let mut lines_read = 0;
+    while let Some(line) = lines.get(lines_read) {
+        lines_read += 1;
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         let line = line.strip_prefix("export ").or_else(|| line.strip_prefix("export\t")).unwrap_or(line);
-        let (name, value) = line.split_once('=').ok_or(read)?;
+        let (name, value) = line.split_once('=').ok_or(lines_read)?;
         let value = value.trim_start();
         let value = match value.chars().next() {
             Some(quote @ ('"' | '\'')) => {
                 let first = &value[1..];
-                let (inner, following) = to_closing_quote(first, &lines[read..], quote)
-                    .or_else(|| Some((to_last_quote(first, quote)?.to_owned(), 0)))
-                    .ok_or(read)?;
-                read += following;
+                let (inner, following) = text_to_closing_quote(first, &lines[lines_read..], quote)
+                    .or_else(|| Some((text_to_last_quote(first, quote)?.to_owned(), 0)))
+                    .ok_or(lines_read)?;
+                lines_read += following;
                 if quote == '"' { unescape(&inner) } else { inner }
             }
             _ => value.split(" #").next().unwrap_or_default().trim_end().to_owned(),
         };
+
         pairs.push((name.trim(), value));
     }
+
     Ok(pairs)
 }
 
 /// The text up to the first unescaped quote, and how many of the following lines it includes. Only a comment may follow
 /// that quote: otherwise a missing quote would make the next assignments a part of this value.
-fn to_closing_quote(first: &str, following: &[&str], quote: char) -> Option<(String, usize)> {
+fn text_to_closing_quote(first: &str, following: &[&str], quote: char) -> Option<(String, usize)> {
     let mut inner = String::new();
     for (count, line) in std::iter::once(first).chain(following.iter().copied()).enumerate() {
         let mut chars = line.char_indices();
-        while let Some((at, c)) = chars.next() {
+        while let Some((offset, c)) = chars.next() {
             if c == '\\' && quote == '"' {
                 chars.next();
             } else if c == quote {
-                let after = &line[at + 1..];
+                let after = &line[offset + 1..];
                 let is_comment = after.starts_with(char::is_whitespace) && after.trim_start().starts_with('#');
-                inner.push_str(&line[..at]);
+                inner.push_str(&line[..offset]);
                 return (after.trim().is_empty() || is_comment).then_some((inner, count));
             }
         }
         inner.push_str(line);
         inner.push('\n');
     }
+
     None
 }
 
 /// A value on one line can contain unescaped quotes, as in `"{"a": 1}"`.
-fn to_last_quote(line: &str, quote: char) -> Option<&str> {
+fn text_to_last_quote(line: &str, quote: char) -> Option<&str> {
     let (inner, after) = line.rsplit_once(quote)?;
     let after = after.trim_start();
     (after.is_empty() || after.starts_with('#')).then_some(inner)
@@ -66,16 +71,17 @@ fn unescape(text: &str) -> String {
     let mut out = String::new();
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
-        match (c, c == '\\') {
-            (_, true) => match chars.next() {
+        match c {
+            '\\' => match chars.next() {
                 Some('n') => out.push('\n'),
                 Some('t') => out.push('\t'),
                 Some(other) => out.push(other),
                 None => out.push('\\'),
             },
-            (c, false) => out.push(c),
+            c => out.push(c),
         }
     }
+
     out
 }
 
@@ -96,7 +102,7 @@ pub fn holds_secrets(text: &str) -> bool {
 /// Whether a variable of this name holds a secret, by the words that it is made of.
 pub fn is_secret_name(name: &str) -> bool {
     /// Words that indicate information about a secret, not the secret itself.
-    const ABOUT: [&str; 21] = [
+    const METADATA_SUFFIXES: [&str; 21] = [
         "FILE",
         "FILES",
         "PATH",
@@ -119,25 +125,30 @@ pub fn is_secret_name(name: &str) -> bool {
         "HEADER",
         "TYPE",
     ];
+
     let name = name.to_ascii_uppercase();
     let words: Vec<&str> = name.split(['_', '-', '.']).filter(|word| !word.is_empty()).collect();
     let Some(last) = words.last() else { return false };
-    if ABOUT.contains(last) || words.contains(&"PUBLIC") {
+    if METADATA_SUFFIXES.contains(last) || words.contains(&"PUBLIC") {
         return false;
     }
-    let anywhere = |word: &&str| {
-        ["PASSWORD", "PASSWD", "PASSPHRASE", "SECRET", "SECRETS", "CREDENTIALS"].contains(word)
-            || word.ends_with("PASSWORD")
-            || word.ends_with("SECRET")
-    };
+
     // `PWD` alone is a directory.
-    let at_the_end = ["KEY", "APIKEY", "TOKEN", "PASS", "PW", "SALT"].contains(last)
+    let has_secret_suffix = ["KEY", "APIKEY", "TOKEN", "PASS", "PW", "SALT"].contains(last)
         || (words.len() > 1 && *last == "PWD")
         || last.ends_with("TOKEN");
-    words.iter().any(anywhere) || at_the_end
+
+    words.iter().any(|word| is_secret_word(word)) || has_secret_suffix
 }
 
-/// `postgres://app:password@db/app`.
+/// Whether this word indicates a secret at any position in a name.
+fn is_secret_word(word: &str) -> bool {
+    ["PASSWORD", "PASSWD", "PASSPHRASE", "SECRET", "SECRETS", "CREDENTIALS"].contains(&word)
+        || word.ends_with("PASSWORD")
+        || word.ends_with("SECRET")
+}
+
+/// Whether the value is a URL with a password, such as `postgres://app:password@db/app`.
 fn has_password(value: &str) -> bool {
     let Some((_, rest)) = value.split_once("://") else { return false };
     let authority = rest.split(['/', '?']).next().unwrap_or_default();
@@ -155,8 +166,8 @@ mod tests {
     fn a_file_is_read_as_shells_read_it() {
         let text =
             "\u{feff}# comment\n\nA=1\nexport B = two words # why\r\nC=\"x\\n\\\"y\\\"\"\nD='$raw #1'\nE=\nF=a=b#c\n";
-        let expect = [("A", "1"), ("B", "two words"), ("C", "x\n\"y\""), ("D", "$raw #1"), ("E", ""), ("F", "a=b#c")];
-        assert_eq!(assignments(text).unwrap(), expect.map(|(name, value)| (name, value.to_owned())));
+        let expected = [("A", "1"), ("B", "two words"), ("C", "x\n\"y\""), ("D", "$raw #1"), ("E", ""), ("F", "a=b#c")];
+        assert_eq!(assignments(text).unwrap(), expected.map(|(name, value)| (name, value.to_owned())));
         assert_eq!(assignments("A=1\nnonsense\n").unwrap_err(), 2);
         assert_eq!(assignments("A=\"open\nB=1").unwrap_err(), 1);
     }
@@ -172,26 +183,28 @@ mod tests {
     fn a_quoted_value_can_span_lines() {
         let text = "\u{feff}export KEY=\"-----BEGIN-----\n  ab== \n\n# cd\n-----END-----\n\" # it's \"new\"\n\
                     export\tJSON='{\n\"a\": \"\\n\"\n}'\nB=\"say \\\"x\\\"\ny\"\nC=1\n";
-        let expect = [
+        let expected = [
             ("KEY", "-----BEGIN-----\n  ab== \n\n# cd\n-----END-----\n"),
             ("JSON", "{\n\"a\": \"\\n\"\n}"),
             ("B", "say \"x\"\ny"),
             ("C", "1"),
         ];
+
         for text in [text.to_owned(), text.replace('\n', "\r\n")] {
-            assert_eq!(assignments(&text).unwrap(), expect.map(|(name, value)| (name, value.to_owned())));
+            assert_eq!(assignments(&text).unwrap(), expected.map(|(name, value)| (name, value.to_owned())));
         }
+
         assert_eq!(assignments("A='1\n2'\nnonsense\n").unwrap_err(), 3);
     }
 
     #[test]
-    fn a_missing_quote_does_not_swallow_the_next_assignments() {
+    fn a_missing_quote_does_not_consume_the_next_assignments() {
         for next in ["B=\"x\"", "B=\"\"", "B=\"#x\""] {
             assert_eq!(assignments(&format!("Z=1\nA=\"open\n{next}\n")).unwrap_err(), 2, "{next}");
         }
         let pairs = assignments("A=\"dir\\\"\nB=\"{\"a\": 1}\"\nC='it's'\n").unwrap();
-        let expect = [("A", "dir\\"), ("B", "{\"a\": 1}"), ("C", "it's")];
-        assert_eq!(pairs, expect.map(|(name, value)| (name, value.to_owned())));
+        let expected = [("A", "dir\\"), ("B", "{\"a\": 1}"), ("C", "it's")];
+        assert_eq!(pairs, expected.map(|(name, value)| (name, value.to_owned())));
     }
 
     #[test]
@@ -205,11 +218,12 @@ mod tests {
             assert!(assignments(&raw).err().is_none_or(|line| line <= raw.lines().count()));
             Ok(())
         });
+
         result.unwrap();
     }
 
     #[test]
-    fn what_looks_like_a_secret_is_known_by_its_name_or_its_address() {
+    fn a_secret_is_recognized_by_its_name_or_a_password_in_its_url() {
         for (name, value, expected) in [
             ("DB_PASSWORD", "x", true),
             ("DB_PASSWORD", "", false),

@@ -27,6 +27,15 @@ pub struct Export {
     pub pages: BTreeMap<String, String>,
 }
 
+/// The reason why deploying an export would not reproduce the project.
+#[derive(Debug, thiserror::Error)]
+enum ExportMismatch {
+    #[error("this file cannot be deployed unchanged: {}", .messages.join("; "))]
+    Invalid { messages: Vec<String> },
+    #[error("`{name}` has settings that a file cannot express; check `orca plan` first")]
+    Inexpressible { name: Label },
+}
+
 impl Export {
     /// The services are written in the order of their names, except that `first` precedes the others.
     pub fn new(project: &Project, first: &str) -> Export {
@@ -35,32 +44,39 @@ impl Export {
         let mut export = Export { text: format!("project = \"{}\"\n", project.name), pages: BTreeMap::new() };
         for service in services {
             export.text.push('\n');
-            export.text.extend(note(service));
+            export.text.extend(local_files_comment(service));
             let header = if service.job.is_some() { "job" } else { "service" };
             service::section(service).write(&mut export.text, header, true);
             let pages = service.edge.error_pages.iter();
             export.pages.extend(pages.map(|(key, html)| (edge::page_file(&service.name, key), html.clone())));
         }
-        if let Err(difference) = export.check(project) {
-            export.text.insert_str(0, &format!("# Warning: {}.\n", difference.replace(char::is_control, " ")));
+
+        if let Err(mismatch) = export.check(project) {
+            let warning = mismatch.to_string().replace(char::is_control, " ");
+            export.text.insert_str(0, &format!("# Warning: {warning}.\n"));
         }
+
         export
     }
 
     /// Reads the export back. The API accepts some services that a file cannot express, such as one with different paths
     /// for each domain.
-    fn check(&self, project: &Project) -> Result<(), String> {
+    fn check(&self, project: &Project) -> Result<(), ExportMismatch> {
         let file = SourceFile { name: SERVICE_FILE.to_owned(), text: self.text.clone() };
-        let read_page = |_: &SourceFile, path: &str| self.pages.get(path).cloned().ok_or(FileReadError::Absent);
-        let read = projects(&[(file, project.name.clone())], &read_page).map_err(|problems| {
-            let messages: Vec<&str> = problems.iter().map(|problem| problem.message.as_str()).collect();
-            format!("this file cannot be deployed unchanged: {}", messages.join("; "))
+        let parsed = projects(&[(file, project.name.clone())], &|_, path| {
+            self.pages.get(path).cloned().ok_or(FileReadError::Absent)
+        })
+        .map_err(|problems| ExportMismatch::Invalid {
+            messages: problems.into_iter().map(|problem| problem.message).collect(),
         })?;
+
         for (name, deployed) in &project.services {
-            if !read.iter().filter_map(|project| project.services.get(name)).any(|read| is_same(read, deployed)) {
-                return Err(format!("`{name}` has settings that a file cannot express; check `orca plan` first"));
+            let mut candidates = parsed.iter().filter_map(|project| project.services.get(name));
+            if !candidates.any(|candidate| is_same_service(candidate, deployed)) {
+                return Err(ExportMismatch::Inexpressible { name: name.clone() });
             }
         }
+
         Ok(())
     }
 }
@@ -72,7 +88,7 @@ pub fn required_services(service: &Service) -> impl Iterator<Item = &Label> {
 }
 
 /// A comment on the local files that a deploy needs and the cluster cannot supply.
-fn note(service: &Service) -> Option<&'static str> {
+fn local_files_comment(service: &Service) -> Option<&'static str> {
     match (&service.source, &service.build) {
         (Source::Module(_), _) => Some("# A deploy reads the module from its path, relative to this file.\n"),
         (Source::Image(_), Some(build)) if build.repo.is_none() => {
@@ -83,16 +99,16 @@ fn note(service: &Service) -> Option<&'static str> {
 }
 
 /// Ignores the values that a deploy determines after parsing: the digest of a module and the name of a built image.
-fn is_same(read: &Service, deployed: &Service) -> bool {
+fn is_same_service(parsed: &Service, deployed: &Service) -> bool {
     let mut deployed = deployed.clone();
     match &mut deployed.source {
         Source::Module(module) => module.digest = None,
         Source::Image(_) => {}
     }
     if deployed.build.is_some() {
-        deployed.source = read.source.clone();
+        deployed.source = parsed.source.clone();
     }
-    *read == deployed
+    *parsed == deployed
 }
 
 #[cfg(test)]
@@ -104,11 +120,15 @@ mod tests {
 
     fn parse(text: &str) -> Project {
         let file = SourceFile { name: SERVICE_FILE.to_owned(), text: text.to_owned() };
-        let read_page = |_: &SourceFile, path: &str| match path.ends_with(".html") {
+
+        projects(&[(file, "shop".parse().unwrap())], &read_page).unwrap().remove(0)
+    }
+
+    fn read_page(_: &SourceFile, path: &str) -> Result<String, FileReadError> {
+        match path.ends_with(".html") {
             true => Ok("<p>Back soon</p>".to_owned()),
             false => Err(FileReadError::Absent),
-        };
-        projects(&[(file, "shop".parse().unwrap())], &read_page).unwrap().remove(0)
+        }
     }
 
     #[track_caller]
@@ -202,6 +222,7 @@ mod tests {
                 { name = "web", image = "c", port = 80, domain = "a.test", depends_on = ["db"], forward_auth.service = "auth" },
             ]"#,
         );
+
         let web = project.services.values().next_back().unwrap();
         assert_eq!(required_services(web).map(Label::as_str).collect::<Vec<_>>(), ["db", "auth"]);
         let text = Export::new(&project, "web").text;

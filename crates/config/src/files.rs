@@ -55,7 +55,9 @@ pub struct ReadOptions<'a> {
 #[derive(Debug, Default)]
 pub struct ConfigLoadError {
     pub message: String,
+    /// The causes.
     pub why: Vec<String>,
+    /// The suggested next steps.
     pub fix: Vec<String>,
     /// All problems in the files, each with the text of its file. If there are any, the message gives their count.
     pub problems: Vec<(Problem, Arc<str>)>,
@@ -66,8 +68,8 @@ impl ConfigLoadError {
         ConfigLoadError { message, ..ConfigLoadError::default() }
     }
 
-    fn why(mut self, why: impl Into<String>) -> ConfigLoadError {
-        self.why.push(why.into());
+    fn why(mut self, cause: impl Into<String>) -> ConfigLoadError {
+        self.why.push(cause.into());
         self
     }
 
@@ -83,45 +85,54 @@ pub fn unreadable(path: &Path, error: &io::Error) -> ConfigLoadError {
         .fix("specify a service.toml or a directory that contains one; `orca init` creates a new one")
 }
 
-/// A lone project, or one in each directory below `services`, with the cluster's settings.
+/// Finds the directory's own service file, one in each directory below `services`, and the cluster's settings.
 pub fn in_directory(directory: &Path) -> Result<ConfigPaths, ConfigLoadError> {
-    // Omit the leading `./`, as a user would.
-    let join = |name: &str| if directory == Path::new(".") { PathBuf::from(name) } else { directory.join(name) };
-    let mut found = ConfigPaths::default();
-    if join(CLUSTER_FILE).is_file() {
-        found.settings = Some(join(CLUSTER_FILE));
+    let cluster_file = join_path(directory, CLUSTER_FILE);
+    let service_file = join_path(directory, SERVICE_FILE);
+
+    let mut paths = ConfigPaths::default();
+    if cluster_file.is_file() {
+        paths.settings = Some(cluster_file);
     }
-    if join(SERVICE_FILE).is_file() {
-        found.services.push(join(SERVICE_FILE));
+    if service_file.is_file() {
+        paths.services.push(service_file);
     }
-    let services = join(SERVICES_DIRECTORY);
+
+    let services = join_path(directory, SERVICES_DIRECTORY);
     if services.is_dir() {
-        let failed = |error: io::Error| {
+        let nested = nested_service_files(&services).map_err(|error| {
             ConfigLoadError::new(format!("{} cannot be read", services.display())).why(error.to_string())
-        };
-        let mut below = Vec::new();
-        for entry in fs::read_dir(&services).map_err(failed)? {
-            let file = entry.map_err(failed)?.path().join(SERVICE_FILE);
-            if file.is_file() {
-                below.push(file);
-            }
-        }
-        below.sort();
-        found.services.extend(below);
+        })?;
+        paths.services.extend(nested);
     }
-    Ok(found)
+
+    Ok(paths)
+}
+
+/// The service files in the subdirectories of `directory`, sorted by path.
+fn nested_service_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let file = entry?.path().join(SERVICE_FILE);
+        if file.is_file() {
+            files.push(file);
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// Joins the paths, and omits a leading `./` as a user would.
+fn join_path(directory: &Path, name: &str) -> PathBuf {
+    if directory == Path::new(".") { PathBuf::from(name) } else { directory.join(name) }
 }
 
 /// Reads the files that were found. The error contains every problem in every file.
-pub fn read(found: &ConfigPaths, rules: ReadOptions<'_>) -> Result<LoadedConfig, ConfigLoadError> {
-    let source_file = |path: &Path| match rules.text(path) {
-        Ok(text) => Ok(SourceFile { name: path.display().to_string(), text }),
-        Err(error) => Err(unreadable(path, &error)),
-    };
+pub fn read(paths: &ConfigPaths, options: ReadOptions<'_>) -> Result<LoadedConfig, ConfigLoadError> {
     let mut files = Vec::new();
     let mut total_bytes = 0;
-    for path in &found.services {
-        let file = source_file(path)?;
+    for path in &paths.services {
+        let file = read_source_file(path, options)?;
         // With symbolic links, a small repository can contain one large file many times.
         total_bytes += file.text.len();
         if total_bytes > EXPANDED_BYTES_MAX {
@@ -131,57 +142,72 @@ pub fn read(found: &ConfigPaths, rules: ReadOptions<'_>) -> Result<LoadedConfig,
 
         files.push((file, default_name(path)?));
     }
+
     let mut problems: Vec<(Problem, Arc<str>)> = Vec::new();
-    let mut note = |wrong: Vec<Problem>, files: &[&SourceFile]| {
-        let texts: BTreeMap<&String, Arc<str>> =
-            files.iter().map(|file| (&file.name, file.text.as_str().into())).collect();
-        for problem in wrong {
-            let text = texts.get(&problem.file).cloned();
-            problems.push((problem, text.unwrap_or_default()));
-        }
-    };
-    let beside = |file: &SourceFile, path: &str| rules.beside(file, path);
-    let projects = match toml::projects(&files, &beside) {
+    let projects = match toml::projects(&files, &|file, path| options.beside(file, path)) {
         Ok(projects) => projects,
-        Err(wrong) => {
-            note(wrong, &files.iter().map(|(file, _)| file).collect::<Vec<_>>());
+        Err(file_problems) => {
+            problems.extend(with_source_text(file_problems, &files.iter().map(|(file, _)| file).collect::<Vec<_>>()));
             Vec::new()
         }
     };
-    let settings = match &found.settings {
+
+    let settings = match &paths.settings {
         None => None,
         Some(path) => {
-            let file = source_file(path)?;
+            let file = read_source_file(path, options)?;
             match toml::settings(&file) {
                 Ok(settings) => Some(settings),
-                Err(wrong) => {
-                    note(wrong, &[&file]);
+                Err(file_problems) => {
+                    problems.extend(with_source_text(file_problems, &[&file]));
                     None
                 }
             }
         }
     };
+
     if !problems.is_empty() {
         return Err(ConfigLoadError { message: counted(&problems), problems, ..ConfigLoadError::default() });
     }
+
     let sources = files.into_iter().map(|(file, _)| file).collect();
-    let mut written = LoadedConfig { projects, settings, modules: BTreeMap::new(), sources };
-    for (project, path) in written.projects.iter_mut().zip(&found.services) {
-        rules.read_modules(project, path, &mut written.modules)?;
+    let mut loaded = LoadedConfig { projects, settings, modules: BTreeMap::new(), sources };
+    for (project, path) in loaded.projects.iter_mut().zip(&paths.services) {
+        options.read_modules(project, path, &mut loaded.modules)?;
     }
-    Ok(written)
+
+    Ok(loaded)
 }
 
-/// `3 problems in 2 files`
+fn read_source_file(path: &Path, options: ReadOptions<'_>) -> Result<SourceFile, ConfigLoadError> {
+    match options.text(path) {
+        Ok(text) => Ok(SourceFile { name: path.display().to_string(), text }),
+        Err(error) => Err(unreadable(path, &error)),
+    }
+}
+
+/// Pairs each problem with the text of its file.
+fn with_source_text(problems: Vec<Problem>, files: &[&SourceFile]) -> Vec<(Problem, Arc<str>)> {
+    let texts: BTreeMap<&String, Arc<str>> = files.iter().map(|file| (&file.name, file.text.as_str().into())).collect();
+    problems
+        .into_iter()
+        .map(|problem| {
+            let text = texts.get(&problem.file).cloned();
+            (problem, text.unwrap_or_default())
+        })
+        .collect()
+}
+
+/// Summarizes the problems, as in `3 problems in 2 files`.
 pub fn counted(problems: &[(Problem, Arc<str>)]) -> String {
     let number = problems.len();
     let files: std::collections::BTreeSet<&str> = problems.iter().map(|(problem, _)| problem.file.as_str()).collect();
-    let place = match files.len() {
+    let location = match files.len() {
         1 => problems[0].0.file.clone(),
-        several => format!("{several} files"),
+        count => format!("{count} files"),
     };
     let noun = if number == 1 { "problem" } else { "problems" };
-    format!("{number} {noun} in {place}")
+    format!("{number} {noun} in {location}")
 }
 
 impl ReadOptions<'_> {
@@ -231,46 +257,51 @@ impl ReadOptions<'_> {
                 module.digest = Some(digest.clone());
                 continue;
             }
+
             let path = file.parent().unwrap_or(Path::new(".")).join(&module.path);
             let name = format!("the module of `{}`, {},", service.name, path.display());
-            let failed = |error: io::Error| {
+            let mut bytes = Vec::new();
+            let result = self.open(&path).and_then(|opened| opened.take(MODULE_BYTES_MAX + 1).read_to_end(&mut bytes));
+
+            result.map_err(|error| {
                 let fix = "build it, or correct `module`; the path is relative to the file that refers to it";
                 ConfigLoadError::new(format!("{name} cannot be read")).why(error.to_string()).fix(fix)
-            };
-            let mut bytes = Vec::new();
-            let opened = self.open(&path).map_err(failed)?;
-            opened.take(MODULE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed)?;
+            })?;
+
             if bytes.len() as u64 > MODULE_BYTES_MAX {
                 let fix =
                     "build it for release (`cargo build --release`), and strip it; large data belongs in a volume";
                 let message = format!("{name} exceeds the limit of {} MiB", MODULE_BYTES_MAX >> 20);
                 return Err(ConfigLoadError::new(message).fix(fix));
             }
+
             // The node rejects other kinds of WebAssembly with the same message.
             if !bytes.starts_with(b"\0asm")
-                && let Some((what, fix)) = (self.not_a_module)(&bytes)
+                && let Some((description, fix)) = (self.not_a_module)(&bytes)
             {
-                return Err(ConfigLoadError::new(format!("{name} is {what}")).fix(fix));
+                return Err(ConfigLoadError::new(format!("{name} is {description}")).fix(fix));
             }
+
             let digest = hex(digest::digest(&digest::SHA256, &bytes).as_ref());
             module.digest = Some(digest.clone());
             digests.insert(module.path.clone(), digest.clone());
             modules.insert(digest, bytes);
         }
+
         Ok(())
     }
 }
 
 /// A project without an explicit name is named after its directory.
 pub fn default_name(path: &Path) -> Result<Label, ConfigLoadError> {
-    let full = fs::canonicalize(path).map_err(|error| unreadable(path, &error))?;
-    name_of(full.parent().unwrap_or(&full))
+    let canonical = fs::canonicalize(path).map_err(|error| unreadable(path, &error))?;
+    name_of(canonical.parent().unwrap_or(&canonical))
 }
 
 /// The default name of a project in this directory.
 pub fn name_of(directory: &Path) -> Result<Label, ConfigLoadError> {
-    let full = fs::canonicalize(directory).map_err(|error| unreadable(directory, &error))?;
-    let directory = full.file_name().map(|name| name.to_string_lossy().to_lowercase());
+    let canonical = fs::canonicalize(directory).map_err(|error| unreadable(directory, &error))?;
+    let directory = canonical.file_name().map(|name| name.to_string_lossy().to_lowercase());
     let name: String =
         directory.unwrap_or_default().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
     let name: String = name.trim_matches('-').chars().take(LABEL_LENGTH_MAX).collect();
@@ -297,9 +328,10 @@ mod tests {
             writeln!(text, "[[service]]\nname = \"{name}\"\nmodule = \"{module}.wasm\"\nroutes = [\"/{name}/*\"]")
                 .unwrap();
         }
+
         fs::write(directory.path().join(SERVICE_FILE), text).unwrap();
-        let rules = ReadOptions { within: None, not_a_module: |_| None };
-        let loaded = read(&in_directory(directory.path()).unwrap(), rules).unwrap();
+        let options = ReadOptions { within: None, not_a_module: |_| None };
+        let loaded = read(&in_directory(directory.path()).unwrap(), options).unwrap();
         let digests = loaded.projects[0].services.values().map(|service| service.source.module_digest().unwrap());
         let contents: Vec<&[u8]> = digests.map(|digest| loaded.modules[digest].as_slice()).collect();
         assert_eq!(contents.concat(), b"onetwoone");
@@ -347,8 +379,14 @@ mod tests {
         assert_too_large(33, &"#".repeat(FILE_BYTES_MAX));
     }
 
+    fn read_with_env_file(root: &Path, options: ReadOptions<'_>, path: &str) -> Result<LoadedConfig, ConfigLoadError> {
+        let text = format!("[[service]]\nname = \"web\"\nimage = \"a\"\nenv_file = \"{path}\"\n");
+        fs::write(root.join("services/shop/service.toml"), text).unwrap();
+        read(&in_directory(root).unwrap(), options)
+    }
+
     #[test]
-    fn a_repository_names_no_file_of_the_server() {
+    fn a_repository_cannot_refer_to_files_outside_itself() {
         let tree = tempfile::tempdir().unwrap();
         fs::write(tree.path().join("outside.env"), "COLOUR=red\n").unwrap();
         let root = tree.path().join("repo");
@@ -356,20 +394,17 @@ mod tests {
         std::os::unix::fs::symlink(tree.path().join("outside.env"), root.join("services/shop/link.env")).unwrap();
         fs::write(root.join("inside.env"), "COLOUR=red\n").unwrap();
         let outside = tree.path().join("outside.env");
-        let rules = ReadOptions { within: Some(&root), not_a_module: |_| None };
-        let with = |path: &str| {
-            let text = format!("[[service]]\nname = \"web\"\nimage = \"a\"\nenv_file = \"{path}\"\n");
-            fs::write(root.join("services/shop/service.toml"), text).unwrap();
-            read(&in_directory(&root).unwrap(), rules).map_err(|fault| format!("{fault:?}"))
-        };
-        assert_eq!(with("../../inside.env").unwrap().projects.len(), 1);
+        let options = ReadOptions { within: Some(&root), not_a_module: |_| None };
+        assert_eq!(read_with_env_file(&root, options, "../../inside.env").unwrap().projects.len(), 1);
+
         for path in ["../../../outside.env", "link.env", &outside.display().to_string()] {
-            let refused = with(path).unwrap_err();
-            assert!(refused.contains("outside the repository") || refused.contains("env_file"), "{refused}");
+            let error = format!("{:?}", read_with_env_file(&root, options, path).unwrap_err());
+            assert!(error.contains("outside the repository") || error.contains("env_file"), "{error}");
         }
+
         let module = "[[service]]\nname = \"web\"\nmodule = \"../../../outside.env\"\n";
         fs::write(root.join("services/shop/service.toml"), module).unwrap();
-        let refused = read(&in_directory(&root).unwrap(), rules).unwrap_err();
-        assert!(refused.why[0].contains("outside the repository"), "{refused:?}");
+        let error = read(&in_directory(&root).unwrap(), options).unwrap_err();
+        assert!(error.why[0].contains("outside the repository"), "{error:?}");
     }
 }

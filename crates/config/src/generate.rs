@@ -11,7 +11,7 @@ pub mod templates;
 use orca_model::id::Label;
 use orca_model::spec::Project;
 
-use self::description::{Kind, Part};
+use self::description::{DescribedService, Kind};
 use crate::toml;
 use crate::toml::SourceFile;
 
@@ -24,20 +24,22 @@ pub struct Draft {
     pub notes: Vec<String>,
 }
 
-pub fn draft(wanted: &str, project: &Label) -> Draft {
-    let (parts, unknown) = description::read(wanted);
+/// Generates a service file for `project` from a description in natural language.
+pub fn draft(prompt: &str, project: &Label) -> Draft {
+    let (services, unknown) = description::read(prompt);
     let mut notes = Vec::new();
-    let text = compose(&parts, &mut notes);
+    let text = render_services(&services, &mut notes);
     if !unknown.is_empty() {
         notes.push(format!("not recognized, and omitted from the file: {}", unknown.join(", ")));
     }
-    if parts.is_empty() {
+    if services.is_empty() {
         return Draft { file: None, notes };
     }
+
     let file = SourceFile { name: "service.toml".to_owned(), text };
     match toml::project(&file, project) {
-        Ok(read) => {
-            let mut steps = steps(&read);
+        Ok(parsed) => {
+            let mut steps = steps(&parsed);
             steps.extend(notes);
             Draft { file: Some(file.text), notes: steps }
         }
@@ -53,47 +55,52 @@ pub fn draft(wanted: &str, project: &Label) -> Draft {
     }
 }
 
-/// The commands that have to come before `orca deploy`.
+/// The commands to run before `orca deploy`.
 pub fn steps(project: &Project) -> Vec<String> {
     secrets::commands(project).iter().map(|command| format!("run before the deploy: {command}")).collect()
 }
 
-fn compose(parts: &[Part], notes: &mut Vec<String>) -> String {
+fn render_services(services: &[DescribedService], notes: &mut Vec<String>) -> String {
     let mut names: Vec<String> = Vec::new();
     let mut texts = Vec::new();
     let mut paths: Vec<String> =
-        parts.iter().filter(|part| part.domain.is_none()).filter_map(|part| part.path.clone()).collect();
-    for part in parts {
-        let mut name = part.name();
+        services.iter().filter(|service| service.domain.is_none()).filter_map(|service| service.path.clone()).collect();
+    for service in services {
+        let mut name = service.name();
         let mut count = 2;
         while names.contains(&name) {
-            name = format!("{}-{count}", part.name());
+            name = format!("{}-{count}", service.name());
             count += 1;
         }
-        let mut text = TemplateEditor::new(part.kind.template());
-        if name != part.kind.template_name() {
-            text.set("name", &quoted(&name));
+
+        let mut editor = TemplateEditor::new(service.kind.template());
+        if name != service.kind.template_name() {
+            editor.set("name", &quoted(&name));
         }
-        part.apply(&name, &mut text, notes);
-        if part.kind.has_routes() && part.domain.is_none() && part.path.is_none() {
-            // One service can have all paths; the others get some.
-            let free = ["/*".to_owned(), format!("/{name}/*"), format!("/{name}-{}/*", names.len())];
-            if let Some(path) = free.into_iter().find(|path| !paths.contains(path)) {
+
+        service.apply(&name, &mut editor, notes);
+        if service.kind.has_routes() && service.domain.is_none() && service.path.is_none() {
+            // Only one service can be routed at `/*`. Each other one gets a prefix from its name.
+            let candidates = ["/*".to_owned(), format!("/{name}/*"), format!("/{name}-{}/*", names.len())];
+            if let Some(path) = candidates.into_iter().find(|path| !paths.contains(path)) {
                 if path != "/*" {
-                    text.set("routes", &format!("[{}]", quoted(&path)));
+                    editor.set("routes", &format!("[{}]", quoted(&path)));
                 }
                 paths.push(path);
             }
         }
-        if part.kind.is_program() {
-            for other in parts.iter().filter_map(|other| other.kind.address()) {
-                text.set_variable(other.variable, &quoted(other.url));
-                text.depend_on(other.service);
+
+        if service.kind.is_application() {
+            for address in services.iter().filter_map(|other| other.kind.address()) {
+                editor.set_variable(address.variable, &quoted(address.url));
+                editor.depend_on(address.service);
             }
         }
+
         names.push(name);
-        texts.push(text.text);
+        texts.push(editor.text);
     }
+
     texts.join("\n")
 }
 
@@ -111,20 +118,21 @@ impl TemplateEditor {
         TemplateEditor { text: template.replace(" --project {project}", ""), owner }
     }
 
-    /// Where the keys of the service itself end.
+    /// The offset at which the service's own keys end and its subtables start.
     fn end_of_keys(&self) -> usize {
         let tables = [format!("\n[{}.", self.owner), format!("\n[[{}.", self.owner)];
-        tables.iter().filter_map(|table| self.text.find(table)).min().map_or(self.text.len(), |at| at + 1)
+        tables.iter().filter_map(|table| self.text.find(table)).min().map_or(self.text.len(), |offset| offset + 1)
     }
 
+    /// The byte range of the line that sets `key`, within the first `until` bytes.
     fn line_of(&self, key: &str, until: usize) -> Option<(usize, usize)> {
-        let mut at = 0;
+        let mut offset = 0;
         for line in self.text[..until].split_inclusive('\n') {
-            let written = line.split_once('=').map(|(written, _)| written.trim());
-            if written == Some(key) {
-                return Some((at, at + line.len()));
+            let line_key = line.split_once('=').map(|(line_key, _)| line_key.trim());
+            if line_key == Some(key) {
+                return Some((offset, offset + line.len()));
             }
-            at += line.len();
+            offset += line.len();
         }
         None
     }
@@ -138,12 +146,13 @@ impl TemplateEditor {
     fn set(&mut self, key: &str, value: &str) {
         let until = self.end_of_keys();
         let line = format!("{key} = {value}\n");
+
         match self.line_of(key, until) {
             Some((start, end)) => self.text.replace_range(start..end, &line),
             None => {
                 let after = ["port", "image", "module", "name"].iter().find_map(|before| self.line_of(before, until));
-                let at = after.map_or(until, |(_, end)| end);
-                self.text.insert_str(at, &line);
+                let offset = after.map_or(until, |(_, end)| end);
+                self.text.insert_str(offset, &line);
             }
         }
     }
@@ -151,22 +160,24 @@ impl TemplateEditor {
     /// Sets a key in a subtable of the service, creating the table if necessary.
     fn set_in(&mut self, table: &str, key: &str, value: &str) {
         let header = format!("[{}.{table}]\n", self.owner);
-        let Some(at) = self.text.find(&header) else {
+        let Some(offset) = self.text.find(&header) else {
             let end = self.end_of_keys();
             let gap = if self.text[..end].ends_with("\n\n") { "" } else { "\n" };
             let after = if end == self.text.len() { "" } else { "\n" };
             return self.text.insert_str(end, &format!("{gap}{header}{key} = {value}\n{after}"));
         };
-        let start = at + header.len();
+
+        let start = offset + header.len();
         let end = self.text[start..].find("\n[").map_or(self.text.len(), |end| start + end + 1);
-        let mut line = start;
-        for text in self.text[start..end].to_owned().split_inclusive('\n') {
-            let written = text.trim_start_matches(['#', ' ']).split_once('=').map(|(written, _)| written.trim());
-            if written == Some(key) {
-                return self.text.replace_range(line..line + text.len(), &format!("{key} = {value}\n"));
+        let mut line_start = start;
+        for line in self.text[start..end].to_owned().split_inclusive('\n') {
+            let line_key = line.trim_start_matches(['#', ' ']).split_once('=').map(|(line_key, _)| line_key.trim());
+            if line_key == Some(key) {
+                return self.text.replace_range(line_start..line_start + line.len(), &format!("{key} = {value}\n"));
             }
-            line += text.len();
+            line_start += line.len();
         }
+
         self.text.insert_str(start, &format!("{key} = {value}\n"));
     }
 
@@ -212,19 +223,19 @@ pub fn rules() -> String {
     )
 }
 
-/// The description, with the draft to start from.
-pub fn request(wanted: &str, draft: &Draft) -> String {
+/// The prompt for a language model: the description, and the draft to start from.
+pub fn request(prompt: &str, draft: &Draft) -> String {
     match &draft.file {
-        Some(file) => format!("{wanted}\n\nA draft made of templates, which may lack something:\n\n```toml\n{file}```"),
-        None => wanted.to_owned(),
+        Some(file) => format!("{prompt}\n\nA draft made of templates, which may lack something:\n\n```toml\n{file}```"),
+        None => prompt.to_owned(),
     }
 }
 
 /// Extracts the file from a response: its first code block, or else the whole text.
-pub fn file_in(said: &str) -> String {
-    let inner = said.split_once("```").map(|(_, after)| after.split_once("```").map_or(after, |(inner, _)| inner));
+pub fn file_in(response: &str) -> String {
+    let inner = response.split_once("```").map(|(_, after)| after.split_once("```").map_or(after, |(inner, _)| inner));
     let inner = inner.map(|inner| inner.split_once('\n').map_or(inner, |(_, file)| file));
-    inner.unwrap_or(said).trim().to_owned() + "\n"
+    inner.unwrap_or(response).trim().to_owned() + "\n"
 }
 
 impl Kind {
@@ -240,8 +251,8 @@ mod tests {
 
     use super::*;
 
-    fn check(wanted: &str, expect: &Expect) {
-        let Draft { file, notes } = draft(wanted, &Label::new("shop").unwrap());
+    fn check(prompt: &str, expect: &Expect) {
+        let Draft { file, notes } = draft(prompt, &Label::new("shop").unwrap());
         expect.assert_eq(&format!("{}---\n{}\n", file.unwrap_or_default(), notes.join("\n")));
     }
 
@@ -304,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_images_and_names_go_where_they_belong() {
+    fn numbers_images_and_names_apply_to_the_right_service() {
         check(
             "3 replicas of ghcr.io/acme/api:7 on port 9000 with 512 MB memory, two workers, redis 8 and a nightly backup job",
             &expect![[r##"
@@ -399,22 +410,23 @@ mod tests {
 
     /// Asserts that the file contains these lines. Text prefixed with `!` must not occur.
     #[track_caller]
-    fn has(wanted: &str, expect: &[&str]) {
-        let draft = draft(wanted, &Label::new("shop").unwrap());
-        let file = draft.file.unwrap_or_else(|| panic!("{wanted}: {:?}", draft.notes));
+    fn assert_generates(prompt: &str, expected_lines: &[&str]) {
+        let draft = draft(prompt, &Label::new("shop").unwrap());
+        let file = draft.file.unwrap_or_else(|| panic!("{prompt}: {:?}", draft.notes));
         let lines = file.lines().map(|line| line.split("  ").next().unwrap_or(line));
-        for line in expect {
-            let is_so = match line.strip_prefix('!') {
-                Some(not) => !file.contains(not),
-                None => lines.clone().any(|there| there == *line),
+
+        for line in expected_lines {
+            let is_satisfied = match line.strip_prefix('!') {
+                Some(forbidden) => !file.contains(forbidden),
+                None => lines.clone().any(|actual| actual == *line),
             };
-            assert!(is_so, "{wanted}: {line}\n{file}");
+            assert!(is_satisfied, "{prompt}: {line}\n{file}");
         }
     }
 
     #[test]
-    fn what_was_asked_for_is_in_the_file_and_nothing_else() {
-        for (wanted, expect) in [
+    fn the_file_has_the_requested_settings_and_no_others() {
+        for (prompt, expect) in [
             ("cron job every night at 2", &["schedule = \"0 2 * * *\""][..]),
             ("a job that runs */5 * * * *", &["schedule = \"*/5 * * * *\""]),
             ("a job with image tools:3", &["image = \"tools:3\"", "!schedule"]),
@@ -441,12 +453,12 @@ mod tests {
             ("2 apis", &["name = \"api\"", "replicas = 2"]),
             ("a webserver", &["name = \"web\""]),
         ] {
-            has(wanted, expect);
+            assert_generates(prompt, expect);
         }
     }
 
     #[test]
-    fn what_is_not_known_is_said() {
+    fn unrecognized_words_are_reported() {
         check(
             "a quantum blockchain",
             &expect![[r#"
@@ -481,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_found_in_what_a_model_says() {
+    fn a_file_is_extracted_from_a_model_response() {
         assert_eq!(file_in("Here it is:\n```toml\na = 1\n```\nEnjoy."), "a = 1\n");
         assert_eq!(file_in("a = 1"), "a = 1\n");
         assert_eq!(file_in("```a = 1"), "a = 1\n");
@@ -489,13 +501,13 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn whatever_is_wanted_the_parser_accepts_what_is_given(
-            wanted in proptest::collection::vec(proptest::sample::select(description::SOME.to_vec()), 0..12)
+        fn every_generated_file_passes_the_parser(
+            words in proptest::collection::vec(proptest::sample::select(description::SAMPLE_WORDS.to_vec()), 0..12)
         ) {
-            let wanted = wanted.join(" ");
-            let draft = draft(&wanted, &Label::new("shop").unwrap());
+            let prompt = words.join(" ");
+            let draft = draft(&prompt, &Label::new("shop").unwrap());
             let is_contradiction = draft.notes.iter().any(|note| note.ends_with("conflicts with the rest of the description"));
-            assert!(!is_contradiction, "{wanted}: {draft:?}");
+            assert!(!is_contradiction, "{prompt}: {draft:?}");
         }
     }
 }

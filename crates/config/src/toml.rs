@@ -41,7 +41,7 @@ use toml_parser::lexer::TokenKind;
 use self::budget::Budget;
 pub use self::budget::EXPANDED_BYTES_MAX;
 pub use self::problem::{Kind, Problem, render};
-use self::service::{Name, ServiceDraft};
+use self::service::{NameState, ServiceDraft};
 pub use self::table::PROBLEMS_MAX;
 use self::table::{Part, Report, Table};
 pub use self::variables::{FILE as VARIABLES_FILE, used as used_variables};
@@ -72,81 +72,88 @@ pub enum FileReadError {
     Absent,
     /// The service file was supplied without its directory.
     #[error("only `orca deploy` and `orca plan` read referenced files; inline the content here")]
-    Alone,
+    NoDirectory,
     #[error("{0}")]
     Failed(String),
 }
 
 /// The reader for a service file that is supplied without its directory.
-fn alone(_: &SourceFile, _: &str) -> Result<String, FileReadError> {
-    Err(FileReadError::Alone)
+fn refuse_file_read(_: &SourceFile, _: &str) -> Result<String, FileReadError> {
+    Err(FileReadError::NoDirectory)
 }
 
 /// Reads one `service.toml` that refers to no other files. The project is named `default_name` unless the file
 /// specifies a name.
 pub fn project(file: &SourceFile, default_name: &Label) -> Result<Project, Vec<Problem>> {
-    let (written, problems) = read_project(file, default_name, &alone, &Budget::default());
-    if problems.is_empty() { Ok(written.project) } else { Err(problems) }
+    let (parsed, problems) = read_project(file, default_name, &refuse_file_read, &Budget::default());
+    if problems.is_empty() { Ok(parsed.project) } else { Err(problems) }
 }
 
 /// Reads several service files, each with its default name, and checks that they can coexist in one cluster.
-pub fn projects(files: &[(SourceFile, Label)], beside: FileReader<'_>) -> Result<Vec<Project>, Vec<Problem>> {
+pub fn projects(files: &[(SourceFile, Label)], read_file: FileReader<'_>) -> Result<Vec<Project>, Vec<Problem>> {
     let mut projects = Vec::new();
     let mut problems = Vec::new();
     let mut names: BTreeMap<Label, &SourceFile> = BTreeMap::new();
+
+    // Each claim maps to the index of its file, its service and its location as `file:line`.
     let mut claimed: BTreeMap<Claim, (usize, ServiceName, String)> = BTreeMap::new();
     let budget = Budget::default();
-    for (at, (file, default_name)) in files.iter().enumerate() {
-        let (written, mut found) = read_project(file, default_name, beside, &budget);
-        let nothing = DeValue::Boolean(false);
-        let report = Report::new(file, &nothing);
-        let name = &written.project.name;
+
+    for (file_index, (file, default_name)) in files.iter().enumerate() {
+        let (parsed, mut file_problems) = read_project(file, default_name, read_file, &budget);
+        let placeholder_root = DeValue::Boolean(false);
+        let report = Report::new(file, &placeholder_root);
+        let name = &parsed.project.name;
+
         if let Some(first) = names.get(name) {
             let message = format!("the project `{name}` is already defined in {}", first.name);
             let hint = "each project has one file; put `project = \"…\"` at the top of one of the two";
-            found.push(report.problem(written.name_span.clone(), Kind::Conflict, &message, Some(hint)));
+            file_problems.push(report.problem(parsed.name_span.clone(), Kind::Conflict, &message, Some(hint)));
         } else {
             names.insert(name.clone(), file);
         }
-        for (claim, service, span) in written.claims {
+
+        for (claim, service, span) in parsed.claims {
             let owner = ServiceName::new(name.clone(), service);
             match claimed.get(&claim) {
                 // A conflict within one file has already been reported.
-                Some((other, ..)) if *other == at => {}
-                Some((_, owner, place)) => {
+                Some((other, ..)) if *other == file_index => {}
+                Some((_, owner, location)) => {
                     let (message, hint) = match &claim {
                         Claim::Route(route) => (
-                            format!("`{route}` is already routed to `{owner}` ({place})"),
+                            format!("`{route}` is already routed to `{owner}` ({location})"),
                             "give one of them another domain or path",
                         ),
                         Claim::Port(port) => {
-                            (format!("`{port}` is already exposed by `{owner}` ({place})"), Exposure::ELSEWHERE)
+                            (format!("`{port}` is already exposed by `{owner}` ({location})"), Exposure::ELSEWHERE)
                         }
                     };
-                    found.push(report.problem(span, Kind::Conflict, &message, Some(hint)));
+                    file_problems.push(report.problem(span, Kind::Conflict, &message, Some(hint)));
                 }
                 None => {
-                    let place = format!("{}:{}", file.name, report.line_of(span.start));
-                    claimed.insert(claim, (at, owner, place));
+                    let location = format!("{}:{}", file.name, report.line_of(span.start));
+                    claimed.insert(claim, (file_index, owner, location));
                 }
             }
         }
-        problems.extend(found);
-        projects.push(written.project);
+
+        problems.extend(file_problems);
+        projects.push(parsed.project);
 
         if budget.is_exceeded() || problems.len() >= TOTAL_PROBLEMS_MAX {
             break;
         }
     }
+
     if problems.is_empty() { Ok(projects) } else { Err(problems) }
 }
 
 /// Reads `cluster.toml`.
 pub fn settings(file: &SourceFile) -> Result<Settings, Vec<Problem>> {
-    let (settings, problems) = parse(file, &alone, &Budget::default(), |root| {
+    let (settings, problems) = parse(file, &refuse_file_read, &Budget::default(), |root| {
         let settings = settings::read(root);
-        for fault in check::settings(&settings) {
-            root.report.fault(&KeyPath::default(), &fault);
+        for error in check::settings(&settings) {
+            root.report.add_validation_error(&KeyPath::default(), &error);
         }
         settings
     });
@@ -157,23 +164,33 @@ pub fn settings(file: &SourceFile) -> Result<Settings, Vec<Problem>> {
 }
 
 /// Locates the cluster's conflicts with the services of an otherwise valid file, in file order.
-pub fn locate_conflicts(file: &SourceFile, faults: &[(Label, ValidationError)]) -> Vec<Problem> {
-    let (problems, _) = parse(file, &alone, &Budget::default(), |root| {
-        let drafts = drafts(root);
-        let report = root.report;
-        let problem = |(name, fault): &(Label, ValidationError)| {
-            let draft = drafts.iter().find(|draft| draft.service.name == *name)?;
-            let mut fault = fault.clone();
-            draft.find_written(&mut fault);
-            let part = if fault.is_key { Part::Key } else { Part::Value };
-            let span = report.locate(&draft.place.within(&fault.at), part);
-            Some(report.problem(span, fault.kind, &fault.message, fault.hint.as_deref()))
-        };
-        faults.iter().filter_map(problem).collect::<Vec<Problem>>()
+pub fn locate_conflicts(file: &SourceFile, errors: &[(Label, ValidationError)]) -> Vec<Problem> {
+    let (problems, _) = parse(file, &refuse_file_read, &Budget::default(), |root| {
+        let drafts = read_drafts(root);
+        errors
+            .iter()
+            .filter_map(|(name, error)| locate_conflict(root.report, &drafts, name, error))
+            .collect::<Vec<Problem>>()
     });
+
     let mut problems = problems.unwrap_or_default();
     problems.sort_by_key(|problem| problem.span.start);
     problems
+}
+
+/// Converts the error of the service `name` to a problem at its position. Returns `None` if the file has no such service.
+fn locate_conflict(
+    report: &Report<'_>,
+    drafts: &[ServiceDraft],
+    name: &Label,
+    error: &ValidationError,
+) -> Option<Problem> {
+    let draft = drafts.iter().find(|draft| draft.service.name == *name)?;
+    let mut error = error.clone();
+    draft.locate_error(&mut error);
+    let part = if error.is_key { Part::Key } else { Part::Value };
+    let span = report.locate(&draft.key_path.within(&error.at), part);
+    Some(report.problem(span, error.kind, &error.message, error.hint.as_deref()))
 }
 
 /// A project, and the positions of the parts that may conflict with other files.
@@ -193,10 +210,10 @@ enum Claim {
 fn read_project(
     file: &SourceFile,
     default_name: &Label,
-    beside: FileReader<'_>,
+    read_file: FileReader<'_>,
     budget: &Budget,
 ) -> (ParsedProject, Vec<Problem>) {
-    let (written, problems) = parse(file, beside, budget, |root| {
+    let (parsed, problems) = parse(file, read_file, budget, |root| {
         let name = root.get("project").and_then(|item| item.parse(Label::new, None));
         let is_single_table = root.get("service").is_some_and(|item| item.value.is_table());
         if is_single_table {
@@ -209,28 +226,34 @@ fn read_project(
                 Some(hint),
             );
         }
-        let mut drafts = drafts(root);
+
+        let mut drafts = read_drafts(root);
         if budget.is_exceeded() {
             // The file is refused, so its services need no comparison.
             drafts.clear();
         }
+
         if drafts.is_empty() {
             let hint = "start each service with a `[[service]]` line";
             root.report.add_at(0..0, Kind::Missing, "there is no service in this file", Some(hint));
         }
-        root.report.stray_secrets(service::is_filled_in);
+
+        root.report.report_misplaced_secrets(service::allows_secrets);
         check_together(root.report, &drafts);
 
-        let span = |place: &KeyPath| root.report.locate(place, Part::Value);
+        let report = root.report;
         let claims = drafts.iter().flat_map(|draft| {
             let name = &draft.service.name;
-            let routes = draft.claims.iter().map(|(route, place)| (Claim::Route(route.clone()), place));
-            let ports = draft.exposed.iter().map(|(port, place)| (Claim::Port(*port), place));
-            routes.chain(ports).map(move |(claim, place)| (claim, name.clone(), span(place)))
+            let routes = draft.claims.iter().map(|(route, key_path)| (Claim::Route(route.clone()), key_path));
+            let ports = draft.exposed.iter().map(|(port, key_path)| (Claim::Port(*port), key_path));
+            routes
+                .chain(ports)
+                .map(move |(claim, key_path)| (claim, name.clone(), report.locate(key_path, Part::Value)))
         });
+
         ParsedProject {
             claims: claims.collect(),
-            name_span: span(&KeyPath::of("project")),
+            name_span: report.locate(&KeyPath::of("project"), Part::Value),
             project: Project {
                 name: name.unwrap_or_else(|| default_name.clone()),
                 services: drafts
@@ -240,16 +263,18 @@ fn read_project(
             },
         }
     });
-    let nothing = || ParsedProject {
+
+    let parsed = parsed.unwrap_or_else(|| ParsedProject {
         project: Project { name: default_name.clone(), services: BTreeMap::new() },
         name_span: 0..0,
         claims: Vec::new(),
-    };
-    (written.unwrap_or_else(nothing), problems)
+    });
+
+    (parsed, problems)
 }
 
-/// Its services, and then its jobs.
-fn drafts(root: &mut Table<'_>) -> Vec<ServiceDraft> {
+/// Reads the services of a file, followed by its jobs.
+fn read_drafts(root: &mut Table<'_>) -> Vec<ServiceDraft> {
     let mut drafts = root.tables("service", service::read_with_timezone);
     drafts.extend(root.tables("job", job::read));
     drafts
@@ -257,22 +282,22 @@ fn drafts(root: &mut Table<'_>) -> Vec<ServiceDraft> {
 
 /// Checks the rules between services, for those that have a name.
 fn check_together(report: &Report<'_>, drafts: &[ServiceDraft]) {
-    let named: Vec<&ServiceDraft> = drafts.iter().filter(|draft| draft.name == Name::Right).collect();
+    let named: Vec<&ServiceDraft> = drafts.iter().filter(|draft| draft.name == NameState::Valid).collect();
     let services: Vec<&Service> = named.iter().map(|draft| &draft.service).collect();
-    for (at, mut fault) in check::together(&services) {
-        match fault.at.steps() {
+    for (index, mut error) in check::together(&services) {
+        match error.at.steps() {
             // The reference may be to a service whose name is missing.
             [KeySegment::Key(key), KeySegment::Key(_)]
                 if key == "depends_on"
-                    && fault.kind == Kind::Value
-                    && drafts.iter().any(|draft| draft.name == Name::Absent) =>
+                    && error.kind == Kind::Value
+                    && drafts.iter().any(|draft| draft.name == NameState::Absent) =>
             {
                 continue;
             }
             _ => {}
         }
-        named[at].find_written(&mut fault);
-        report.fault(&named[at].place, &fault);
+        named[index].locate_error(&mut error);
+        report.add_validation_error(&named[index].key_path, &error);
     }
 }
 
@@ -280,83 +305,94 @@ fn check_together(report: &Report<'_>, drafts: &[ServiceDraft]) {
 /// and all problems.
 fn parse<T>(
     file: &SourceFile,
-    beside: FileReader<'_>,
+    read_file: FileReader<'_>,
     budget: &Budget,
     read: impl FnOnce(&mut Table<'_>) -> T,
 ) -> (Option<T>, Vec<Problem>) {
-    let nothing = DeValue::Boolean(false);
-    let refuse = |span: Range<usize>, message: String, hint: &str| {
-        (None, vec![Report::new(file, &nothing).problem(span, Kind::Size, &message, Some(hint))])
-    };
     if file.text.len() > FILE_BYTES_MAX {
         let message = format!("the file has {} bytes; the limit is {FILE_BYTES_MAX}", file.text.len());
-        return refuse(0..0, message, "service files are usually small; check that this is the right file");
+        let hint = "service files are usually small; check that this is the right file";
+        return (None, vec![size_problem(file, 0..0, &message, hint)]);
     }
-    if let Some(span) = too_deep(&file.text) {
-        return refuse(
-            span,
-            format!("nested more than {NESTING_MAX} levels deep"),
-            "check for an unclosed bracket earlier in the file",
-        );
+
+    if let Some(span) = find_excessive_nesting(&file.text) {
+        let message = format!("nested more than {NESTING_MAX} levels deep");
+        let hint = "check for an unclosed bracket earlier in the file";
+        return (None, vec![size_problem(file, span, &message, hint)]);
     }
+
     let (tree, errors) = DeTable::parse_recoverable(&file.text);
     let mut root = DeValue::Table(tree.into_inner());
+
     // Ignore a `.env` file that exists for another purpose.
     let has_variables = file.text.replace("${secrets.", "").contains("${");
-    let variables = if has_variables { beside(file, variables::FILE) } else { Err(FileReadError::Absent) };
-    let known = variables.as_deref().map(env_file::assignments);
-    let secrets = match &known {
-        Ok(Ok(known)) => variables::fill_in(&mut root, 0..0, &known.iter().cloned().collect(), false, budget),
+    let variables = if has_variables { read_file(file, variables::FILE) } else { Err(FileReadError::Absent) };
+    let assignments = variables.as_deref().map(env_file::assignments);
+    let secrets = match &assignments {
+        Ok(Ok(assignments)) => {
+            variables::substitute(&mut root, 0..0, &assignments.iter().cloned().collect(), false, budget)
+        }
         Ok(Err(_)) | Err(_) => Vec::new(),
     };
+
     if !budget.charge(file.text.len() + variables.as_ref().map_or(0, String::len)) {
-        return (None, vec![too_large(file)]);
+        return (None, vec![expansion_limit_problem(file)]);
     }
 
     let mut report = Report::new(file, &root);
     report.budget = budget.clone();
-    report.beside = beside;
-    let broken = match &known {
-        Ok(Ok(_)) | Err(FileReadError::Absent | FileReadError::Alone) => None,
+    report.read_file = read_file;
+
+    let variables_error = match &assignments {
+        Ok(Ok(_)) | Err(FileReadError::Absent | FileReadError::NoDirectory) => None,
         Ok(Err(line)) => Some(format!("line {line} of `{}` is not NAME=value", variables::FILE)),
         Err(FileReadError::Failed(error)) => Some(format!("`{}` cannot be read: {error}", variables::FILE)),
     };
-    if let Some(message) = broken {
+    if let Some(message) = variables_error {
         report.add_at(0..0, Kind::Syntax, &message, None);
     }
+
     for variables::Secret { name, span } in secrets.into_iter().take(PROBLEMS_MAX) {
         let message =
             format!("`{name}` in `{}` looks like a secret, and would be stored in plain text", variables::FILE);
-        report.add_at(span, Kind::Value, &message, Some(&secret_hint(variables::FILE, &name)));
+        report.add_at(span, Kind::Value, &message, Some(&secret_import_hint(variables::FILE, &name)));
     }
+
     let mut table = report.root();
     let value = read(&mut table);
     table.finish();
+
     if budget.is_exceeded() {
         // The other problems may result from values that were skipped.
-        return (None, vec![too_large(file)]);
+        return (None, vec![expansion_limit_problem(file)]);
     }
 
     // Report one error per line. Later errors on a line usually follow from the first, and a hostile line could have a
     // million.
-    let mut broken = BTreeMap::new();
+    let mut syntax_errors = BTreeMap::new();
     for error in &errors {
-        broken.entry(report.line_of(error.span().unwrap_or_default().start)).or_insert(error);
+        syntax_errors.entry(report.line_of(error.span().unwrap_or_default().start)).or_insert(error);
     }
-    let broken = broken.into_iter().map(|(line, error)| (line, syntax(&report, error)));
-    (Some(value), report.finish(broken.take(PROBLEMS_MAX).collect()))
+
+    let syntax_errors = syntax_errors.into_iter().map(|(line, error)| (line, syntax_problem(&report, error)));
+    (Some(value), report.finish(syntax_errors.take(PROBLEMS_MAX).collect()))
 }
 
-fn too_large(file: &SourceFile) -> Problem {
+fn expansion_limit_problem(file: &SourceFile) -> Problem {
     let message = format!("the configuration exceeds the limit of {} MiB after expansion", EXPANDED_BYTES_MAX >> 20);
     let hint = "every use of a variable or referenced file counts, as does every route and port; move large values into \
                 the image or a volume";
 
-    Report::new(file, &DeValue::Boolean(false)).problem(0..0, Kind::Size, &message, Some(hint))
+    size_problem(file, 0..0, &message, hint)
+}
+
+/// Reports an exceeded limit. The file has no usable parse tree at this point, so a placeholder is its root.
+fn size_problem(file: &SourceFile, span: Range<usize>, message: &str, hint: &str) -> Problem {
+    Report::new(file, &DeValue::Boolean(false)).problem(span, Kind::Size, message, Some(hint))
 }
 
 /// A hint on how to turn a file's variable into a secret.
-fn secret_hint(file: &str, name: &str) -> String {
+fn secret_import_hint(file: &str, name: &str) -> String {
     format!(
         "run `orca secrets import {file} --project PROJECT`, and write `${{secrets.{name}}}` \
              here; if it is not a secret, put its value in `[service.env]`"
@@ -365,42 +401,45 @@ fn secret_hint(file: &str, name: &str) -> String {
 
 /// The first position at which brackets and dotted keys nest too deeply. Depth is counted on tokens, before a tree is
 /// built. A bracket is closed only by its own kind, so invalid input can be overcounted but never undercounted.
-fn too_deep(text: &str) -> Option<Range<usize>> {
+fn find_excessive_nesting(text: &str) -> Option<Range<usize>> {
     let mut open = Vec::new();
     // The number of dots in the current key, for the line itself and for each open bracket.
     let mut dots = vec![0_usize];
     for token in toml_parser::Source::new(text).lex() {
-        let closes = |bracket| open.last() == Some(&bracket);
+        let innermost = open.last().copied();
         match token.kind() {
             kind @ (TokenKind::LeftSquareBracket | TokenKind::LeftCurlyBracket) => {
                 open.push(kind);
                 dots.push(0);
             }
-            TokenKind::RightSquareBracket if closes(TokenKind::LeftSquareBracket) => {
+            TokenKind::RightSquareBracket if innermost == Some(TokenKind::LeftSquareBracket) => {
                 open.pop();
                 dots.pop();
             }
-            TokenKind::RightCurlyBracket if closes(TokenKind::LeftCurlyBracket) => {
+            TokenKind::RightCurlyBracket if innermost == Some(TokenKind::LeftCurlyBracket) => {
                 open.pop();
                 dots.pop();
             }
-            TokenKind::Dot => *dots.last_mut().expect("the line's own is never taken away") += 1,
-            TokenKind::Comma => *dots.last_mut().expect("the line's own is never taken away") = 0,
+            TokenKind::Dot => *dots.last_mut().expect("the line's counter is never popped") += 1,
+            TokenKind::Comma => *dots.last_mut().expect("the line's counter is never popped") = 0,
             TokenKind::Newline if open.is_empty() => dots[0] = 0,
             _ => continue,
         }
+
         if open.len() + dots.iter().sum::<usize>() > NESTING_MAX {
             let span = token.span();
             return Some(span.start()..span.end());
         }
     }
+
     None
 }
 
 /// Converts an error of the `toml` crate, adding the text that it refers to.
-fn syntax(report: &Report<'_>, error: &::toml::de::Error) -> Problem {
+fn syntax_problem(report: &Report<'_>, error: &::toml::de::Error) -> Problem {
     let span = error.span().unwrap_or_default();
     let text = report.text(&span);
+
     match error.message() {
         "duplicate key" => {
             let hint = match text {

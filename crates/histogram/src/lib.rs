@@ -121,6 +121,7 @@ impl AsciiChart {
                 text.push_str(&format!("  {low}..={high} {bar} {count}\n"));
             }
         }
+
         text
     }
 }
@@ -162,6 +163,7 @@ mod tests {
             assert_eq!((bucket_of(low), bucket_of(high)), (bucket, bucket));
             next = high.checked_add(1);
         }
+
         assert_eq!(next, None);
     }
 

@@ -14,30 +14,31 @@ pub fn is_public(address: IpAddr) -> bool {
 
 fn is_public_v4(address: Ipv4Addr) -> bool {
     let [a, b, c, _] = address.octets();
-    let shared = a == 100 && b & 0xc0 == 64;
-    let protocols = (a, b, c) == (192, 0, 0);
-    let benchmarks = a == 198 && b & 0xfe == 18;
-    let reserved = a >= 240;
+    let is_shared_address_space = a == 100 && b & 0xc0 == 64;
+    let is_protocol_assignment = (a, b, c) == (192, 0, 0);
+    let is_benchmarking = a == 198 && b & 0xfe == 18;
+    let is_reserved = a >= 240;
+
     !(a == 0
         || address.is_private()
         || address.is_loopback()
         || address.is_link_local()
         || address.is_multicast()
         || address.is_documentation()
-        || shared
-        || protocols
-        || benchmarks
-        || reserved)
+        || is_shared_address_space
+        || is_protocol_assignment
+        || is_benchmarking
+        || is_reserved)
 }
 
 fn is_public_v6(address: Ipv6Addr) -> bool {
     let parts = address.segments();
     // Only 2000::/3 is allocated (RFC 4291); the translated and tunnelled ranges within it map to IPv4 addresses.
-    let global_unicast = parts[0] & 0xe000 == 0x2000;
-    let protocols = parts[0] == 0x2001 && parts[1] < 0x200;
-    let documentation = (parts[0], parts[1]) == (0x2001, 0xdb8) || parts[0] == 0x3fff && parts[1] < 0x1000;
-    let six_to_four = parts[0] == 0x2002;
-    global_unicast && !protocols && !documentation && !six_to_four
+    let is_global_unicast = parts[0] & 0xe000 == 0x2000;
+    let is_protocol_assignment = parts[0] == 0x2001 && parts[1] < 0x200;
+    let is_documentation = (parts[0], parts[1]) == (0x2001, 0xdb8) || parts[0] == 0x3fff && parts[1] < 0x1000;
+    let is_6to4 = parts[0] == 0x2002;
+    is_global_unicast && !is_protocol_assignment && !is_documentation && !is_6to4
 }
 
 #[cfg(test)]
@@ -45,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_internet_routes_is_public() {
+    fn only_globally_routable_addresses_are_public() {
         for address in ["1.1.1.1", "100.128.0.1", "2606:4700::1111", "::ffff:8.8.8.8"] {
             assert!(is_public(address.parse().expect("an address")), "{address}");
         }

@@ -13,7 +13,7 @@ use crate::{Client, Limits, RequestError, without_credentials};
 
 const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 64 << 10 };
 /// Maximum number of response characters shown to users.
-const SHOWN_MAX: usize = 200;
+const EXCERPT_CHARS_MAX: usize = 200;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
@@ -85,7 +85,7 @@ pub struct Collector {
     client: Client,
 }
 
-/// Headers have tokens in them.
+/// Omits the headers, because they contain tokens.
 impl fmt::Debug for Collector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Collector").field("address", &without_credentials(&self.address)).finish_non_exhaustive()
@@ -105,28 +105,31 @@ impl Collector {
             Protocol::Loki => "/loki/api/v1/push",
         };
         let endpoint = endpoint.trim_end_matches('/');
-        let whole = if endpoint.ends_with(path) { endpoint.to_owned() } else { format!("{endpoint}{path}") };
-        let address = whole.parse().map_err(|_| RequestError::Address(Uri::default()))?;
+        let url = if endpoint.ends_with(path) { endpoint.to_owned() } else { format!("{endpoint}{path}") };
+        let address = url.parse().map_err(|_| RequestError::Address(Uri::default()))?;
         Ok(Collector { protocol, address, headers, client })
     }
 
     pub async fn push(&self, groups: &[Group<'_>]) -> Delivery {
         let body = match self.protocol {
-            Protocol::Otlp => otlp(groups),
-            Protocol::Loki => loki(groups),
+            Protocol::Otlp => encode_otlp(groups),
+            Protocol::Loki => encode_loki(groups),
         };
-        let mut request = Request::post(self.address.clone()).body(Bytes::from(body)).expect("these are its parts");
+
+        let mut request =
+            Request::post(self.address.clone()).body(Bytes::from(body)).expect("the method and URI are valid");
         request.headers_mut().extend(self.headers.clone());
         request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+
         match self.client.send(request, LIMITS).await {
-            Ok(response) => judge(&response),
-            Err(fault) => Delivery::Later { after: None, why: chain(&fault) },
+            Ok(response) => classify_response(&response),
+            Err(error) => Delivery::Later { after: None, why: format_error_chain(&error) },
         }
     }
 }
 
-/// The error with everything that caused it.
-fn chain(error: &dyn std::error::Error) -> String {
+/// Formats the error, followed by all of its causes.
+fn format_error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
@@ -142,36 +145,41 @@ pub fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
 
 /// The status and the start of the body, for display.
 pub fn said(response: &Response<Bytes>) -> String {
-    let text: String = String::from_utf8_lossy(response.body()).chars().take(SHOWN_MAX).collect();
+    let text: String = String::from_utf8_lossy(response.body()).chars().take(EXCERPT_CHARS_MAX).collect();
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let status = response.status();
     if text.is_empty() { format!("it responded with {status}") } else { format!("it responded with {status}: {text}") }
 }
 
-fn judge(response: &Response<Bytes>) -> Delivery {
+fn classify_response(response: &Response<Bytes>) -> Delivery {
     let status = response.status();
     if status.is_success() {
-        let answer: Value = serde_json::from_slice(response.body()).unwrap_or_default();
-        let partial = &answer["partialSuccess"];
+        let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
+        let partial = &body["partialSuccess"];
         // The JSON encoding of Protocol Buffers writes an int64 as a string, and reads either.
         let count = &partial["rejectedLogRecords"];
         let rejected = count.as_u64().or_else(|| count.as_str()?.parse().ok()).unwrap_or(0);
-        let why = partial["errorMessage"].as_str().filter(|why| !why.is_empty());
-        return Delivery::Accepted { rejected, why: why.map(|why| why.chars().take(SHOWN_MAX).collect()) };
+        let reason = partial["errorMessage"].as_str().filter(|reason| !reason.is_empty());
+        return Delivery::Accepted {
+            rejected,
+            why: reason.map(|reason| reason.chars().take(EXCERPT_CHARS_MAX).collect()),
+        };
     }
+
     let is_final =
         status.is_client_error() && !matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT);
     let location = response.headers().get(LOCATION).filter(|_| status.is_redirection());
-    let why = match location.and_then(|location| location.to_str().ok()) {
+    let reason = match location.and_then(|location| location.to_str().ok()) {
         Some(location) => {
-            let location: String = location.chars().take(SHOWN_MAX).collect();
+            let location: String = location.chars().take(EXCERPT_CHARS_MAX).collect();
             format!("it responded with {status} and a redirect to {location}")
         }
         None => said(response),
     };
+
     match is_final {
-        true => Delivery::Refused { why },
-        false => Delivery::Later { after: retry_after(response), why },
+        true => Delivery::Refused { why: reason },
+        false => Delivery::Later { after: retry_after(response), why: reason },
     }
 }
 
@@ -190,58 +198,65 @@ impl Json {
         self
     }
 
-    fn list<T>(&mut self, all: impl IntoIterator<Item = T>, mut each: impl FnMut(&mut Json, T)) -> &mut Json {
+    fn list<T>(&mut self, items: impl IntoIterator<Item = T>, mut write_item: impl FnMut(&mut Json, T)) -> &mut Json {
         self.raw("[");
-        for (at, one) in all.into_iter().enumerate() {
-            if at > 0 {
+        for (index, item) in items.into_iter().enumerate() {
+            if index > 0 {
                 self.raw(",");
             }
-            each(self, one);
+            write_item(self, item);
         }
         self.raw("]")
     }
 
-    fn attributes(&mut self, labels: &[(Label, String)], of_source: bool) -> &mut Json {
-        let wanted = labels.iter().filter(|(label, _)| label.attribute().1 == of_source);
-        self.list(wanted, |json, (label, value)| {
+    fn attributes(&mut self, labels: &[(Label, String)], is_resource: bool) -> &mut Json {
+        let selected = labels.iter().filter(|(label, _)| label.attribute().1 == is_resource);
+        self.list(selected, |json, (label, value)| {
             json.raw("{\"key\":").text(label.attribute().0).raw(",\"value\":{\"stringValue\":").text(value).raw("}}");
         })
     }
 }
 
 /// An `ExportLogsServiceRequest`. 64-bit numbers are strings.
-fn otlp(groups: &[Group<'_>]) -> Vec<u8> {
+fn encode_otlp(groups: &[Group<'_>]) -> Vec<u8> {
     let mut json = Json::default();
     json.raw("{\"resourceLogs\":").list(groups, |json, Group { labels, records }| {
         let mut attributes = Json::default();
         attributes.attributes(labels, false);
         let attributes = String::from_utf8(attributes.0).expect("JSON is text");
         json.raw("{\"resource\":{\"attributes\":").attributes(labels, true);
+
         json.raw("},\"scopeLogs\":[{\"scope\":{\"name\":\"orca\"},\"logRecords\":").list(
             records,
-            |json, (at, text)| {
-                json.raw("{\"timeUnixNano\":\"").raw(&at.to_string()).raw("\",\"body\":{\"stringValue\":").text(text);
+            |json, (timestamp, text)| {
+                json.raw("{\"timeUnixNano\":\"")
+                    .raw(&timestamp.to_string())
+                    .raw("\",\"body\":{\"stringValue\":")
+                    .text(text);
                 json.raw("},\"attributes\":").raw(&attributes).raw("}");
             },
         );
+
         json.raw("}]}");
     });
+
     json.raw("}");
     json.0
 }
 
-fn loki(groups: &[Group<'_>]) -> Vec<u8> {
+fn encode_loki(groups: &[Group<'_>]) -> Vec<u8> {
     let mut json = Json::default();
     json.raw("{\"streams\":").list(groups, |json, Group { labels, records }| {
         json.raw("{\"stream\":{");
-        for (at, (label, value)) in labels.iter().enumerate() {
-            json.raw(if at > 0 { "," } else { "" }).text(label.name()).raw(":").text(value);
+        for (index, (label, value)) in labels.iter().enumerate() {
+            json.raw(if index > 0 { "," } else { "" }).text(label.name()).raw(":").text(value);
         }
-        json.raw("},\"values\":").list(records, |json, (at, text)| {
-            json.raw("[\"").raw(&at.to_string()).raw("\",").text(text).raw("]");
+        json.raw("},\"values\":").list(records, |json, (timestamp, text)| {
+            json.raw("[\"").raw(&timestamp.to_string()).raw("\",").text(text).raw("]");
         });
         json.raw("}");
     });
+
     json.raw("}");
     json.0
 }
@@ -261,13 +276,26 @@ mod tests {
         }]
     }
 
+    fn parse_json(bytes: Vec<u8>) -> Value {
+        serde_json::from_slice::<Value>(&bytes).unwrap()
+    }
+
+    fn attribute(key: &str, value: &str) -> Value {
+        json!({"key": key, "value": {"stringValue": value}})
+    }
+
+    fn record(timestamp: &str, text: &str) -> Value {
+        json!({
+            "timeUnixNano": timestamp,
+            "body": {"stringValue": text},
+            "attributes": [attribute("log.iostream", "stdout")],
+        })
+    }
+
     #[test]
-    fn records_are_written_as_each_protocol_has_them() {
-        let value = |bytes: Vec<u8>| serde_json::from_slice::<Value>(&bytes).unwrap();
-        let attribute = |key: &str, value: &str| json!({"key": key, "value": {"stringValue": value}});
-        let record = |at: &str, text: &str| json!({"timeUnixNano": at, "body": {"stringValue": text}, "attributes": [attribute("log.iostream", "stdout")]});
+    fn records_are_encoded_in_the_format_of_each_protocol() {
         assert_eq!(
-            value(otlp(&groups())),
+            parse_json(encode_otlp(&groups())),
             json!({"resourceLogs": [{
                 "resource": {"attributes": [attribute("service.namespace", "shop"), attribute("service.name", "web")]},
                 "scopeLogs": [{"scope": {"name": "orca"}, "logRecords": [
@@ -276,45 +304,59 @@ mod tests {
                 ]}],
             }]})
         );
+
         assert_eq!(
-            value(loki(&groups())),
+            parse_json(encode_loki(&groups())),
             json!({"streams": [{
                 "stream": {"project": "shop", "service": "web", "stream": "stdout"},
                 "values": [["1700000000000000000", "a \"b\"\t\u{1}ü"], ["1700000000000000001", ""]],
             }]})
         );
-        assert_eq!(value(otlp(&[])), json!({"resourceLogs": []}));
+
+        assert_eq!(parse_json(encode_otlp(&[])), json!({"resourceLogs": []}));
+    }
+
+    fn classify(status: u16, header: Option<&str>, body: &'static str) -> Delivery {
+        let mut response = Response::new(Bytes::from(body));
+        *response.status_mut() = StatusCode::from_u16(status).unwrap();
+        if let Some(value) = header {
+            response.headers_mut().insert(RETRY_AFTER, value.parse().unwrap());
+        }
+        classify_response(&response)
+    }
+
+    fn accepted(rejected: u64) -> Delivery {
+        Delivery::Accepted { rejected, why: None }
+    }
+
+    fn retry_delay_secs(delivery: Delivery) -> Option<u64> {
+        match delivery {
+            Delivery::Later { after, .. } => after.map(|after| after.as_secs()),
+            other => panic!("{other:?}"),
+        }
     }
 
     #[test]
-    fn an_answer_says_what_becomes_of_the_records() {
-        let judged = |status: u16, header: Option<&str>, body: &'static str| {
-            let mut response = Response::new(Bytes::from(body));
-            *response.status_mut() = StatusCode::from_u16(status).unwrap();
-            if let Some(value) = header {
-                response.headers_mut().insert(RETRY_AFTER, value.parse().unwrap());
-            }
-            judge(&response)
-        };
-        let accepted = |rejected| Delivery::Accepted { rejected, why: None };
-        assert_eq!(judged(204, None, ""), accepted(0));
-        assert_eq!(judged(200, None, "{}"), accepted(0));
-        assert_eq!(judged(200, None, r#"{"partialSuccess":{"rejectedLogRecords":"3"}}"#), accepted(3));
+    fn a_response_is_classified_as_accepted_refused_or_retryable() {
+        assert_eq!(classify(204, None, ""), accepted(0));
+        assert_eq!(classify(200, None, "{}"), accepted(0));
+        assert_eq!(classify(200, None, r#"{"partialSuccess":{"rejectedLogRecords":"3"}}"#), accepted(3));
         assert!(
-            matches!(judged(400, None, "no"), Delivery::Refused { why } if why == "it responded with 400 Bad Request: no")
+            matches!(classify(400, None, "no"), Delivery::Refused { why: reason } if reason == "it responded with 400 Bad Request: no")
         );
-        let later = |delivery| match delivery {
-            Delivery::Later { after, .. } => after.map(|after| after.as_secs()),
-            other => panic!("{other:?}"),
-        };
-        assert_eq!(later(judged(429, Some("7"), "")), Some(7));
-        assert_eq!(later(judged(503, Some("Mon, 01 Jan 2001 00:00:00 GMT"), "")), None);
-        assert_eq!(later(judged(500, None, "")), None);
+
+        assert_eq!(retry_delay_secs(classify(429, Some("7"), "")), Some(7));
+        assert_eq!(retry_delay_secs(classify(503, Some("Mon, 01 Jan 2001 00:00:00 GMT"), "")), None);
+        assert_eq!(retry_delay_secs(classify(500, None, "")), None);
 
         let mut moved = Response::new(Bytes::from("<html>"));
         *moved.status_mut() = StatusCode::MOVED_PERMANENTLY;
         moved.headers_mut().insert(LOCATION, HeaderValue::from_static("https://logs.example.com/v1/logs"));
-        let Delivery::Later { why, .. } = judge(&moved) else { panic!("nobody has refused it") };
-        assert_eq!(why, "it responded with 301 Moved Permanently and a redirect to https://logs.example.com/v1/logs");
+        let Delivery::Later { why: reason, .. } = classify_response(&moved) else { panic!("a redirect is retryable") };
+
+        assert_eq!(
+            reason,
+            "it responded with 301 Moved Permanently and a redirect to https://logs.example.com/v1/logs"
+        );
     }
 }

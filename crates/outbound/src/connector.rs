@@ -19,10 +19,10 @@ use tower_service::Service;
 
 use crate::proxy::Proxies;
 
-/// For the TCP connection. It is divided among the addresses of a host, some of which may be unreachable.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+/// The timeout of the TCP connection. It is divided among the addresses of a host, some of which may be unreachable.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Includes name resolution, the tunnel and TLS. The pool may continue an attempt after its request has ended.
-const ESTABLISH_MAX: Duration = Duration::from_secs(30);
+const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 type BoxError = Box<dyn Error + Send + Sync>;
 type Connecting<T> = Pin<Box<dyn Future<Output = Result<T, BoxError>> + Send>>;
@@ -49,7 +49,7 @@ impl Connector {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(CONNECT_MAX));
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         Connector { direct: HttpsConnector::from((tcp, Arc::clone(&tls))), tls, proxies }
     }
 }
@@ -69,20 +69,23 @@ impl Service<Uri> for Connector {
             let error = BoxError::from("SOCKS is not supported; use an http:// or https:// proxy");
             return Box::pin(std::future::ready(Err::<Stream, _>(error)));
         }
+
         if uri.scheme_str() == Some("http") {
             return establish(self.direct.call(proxy.uri().clone()), true);
         }
+
         let mut tunnel = Tunnel::new(proxy.uri().clone(), self.direct.clone());
         if let Some(credentials) = proxy.basic_auth() {
             tunnel = tunnel.with_auth(credentials.clone());
         }
+
         establish(HttpsConnector::from((tunnel, Arc::clone(&self.tls))).call(uri), false)
     }
 }
 
 fn establish<T: Io + 'static>(connecting: Connecting<T>, is_forwarded: bool) -> Connecting<Stream> {
     Box::pin(async move {
-        match timeout(ESTABLISH_MAX, connecting).await {
+        match timeout(ESTABLISH_TIMEOUT, connecting).await {
             Ok(connected) => connected.map(|io| Stream { io: Box::new(io), is_forwarded }),
             Err(elapsed) => Err(BoxError::from(elapsed)),
         }

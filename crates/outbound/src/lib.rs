@@ -28,7 +28,6 @@ use rustls::{ClientConfig, Error as TlsError, RootCertStore};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use tokio::time::error::Elapsed;
-use tokio::time::timeout;
 use tracing::warn;
 
 pub use self::address::is_public;
@@ -39,7 +38,7 @@ pub use self::proxy::PROXY_VARIABLES;
 use self::proxy::Proxies;
 
 /// Firewalls and load balancers drop idle connections without notice, often after a minute.
-const IDLE_MAX: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why no response was received. The caller interprets the status of a response.
 #[derive(Debug, thiserror::Error)]
@@ -71,9 +70,9 @@ pub enum RequestError {
 /// Size and time limits for one response.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// From the first attempt to connect until the last byte.
+    /// The timeout, from the first attempt to connect until the last byte.
     pub within: Duration,
-    /// A longer body breaks the connection.
+    /// The maximum size of the body. A longer body is reported as a failed connection.
     pub bytes: usize,
 }
 
@@ -102,23 +101,27 @@ impl Client {
         let mut roots = RootCertStore::empty();
         // Unreadable certificates are skipped. Without any roots, each handshake fails with an error that reports this.
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+
         if let Some(path) = root {
-            let more = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-            match more {
-                Ok(more) => _ = roots.add_parsable_certificates(more),
+            let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+            match certificates {
+                Ok(certificates) => _ = roots.add_parsable_certificates(certificates),
                 Err(error) => warn!(path = %path.display(), %error, "the certificates in this file cannot be read"),
             }
         }
+
         let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .expect("the provider has the cipher suites of TLS 1.2 and 1.3")
             .with_root_certificates(roots)
             .with_no_client_auth();
+
         let proxies = Arc::new(proxies);
         let pool = legacy::Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_MAX)
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .build(Connector::new(Arc::new(config), Arc::clone(&proxies)));
+
         Client(Arc::new(Inner { pool, proxies }))
     }
 
@@ -129,13 +132,15 @@ impl Client {
         let Some(host) = uri.host().filter(|_| is_http).map(str::to_owned) else {
             return Err(RequestError::Address(uri));
         };
+
         if let Some(credentials) = basic_auth(request.uri()) {
             request.headers_mut().entry(AUTHORIZATION).or_insert(credentials);
         }
+
         *request.uri_mut() = uri;
         let Limits { within, bytes } = limits;
-        let exchanged = timeout(within, self.exchange(&host, request, bytes)).await;
-        exchanged.unwrap_or(Err(RequestError::Late { host, within }))
+        let result = tokio::time::timeout(within, self.exchange(&host, request, bytes)).await;
+        result.unwrap_or(Err(RequestError::Late { host, within }))
     }
 
     async fn exchange(
@@ -146,16 +151,20 @@ impl Client {
     ) -> Result<Response<Bytes>, RequestError> {
         let proxy = self.0.proxies.select(request.uri());
         let is_tls = request.uri().scheme_str() == Some("https");
+
         // In a tunnel, this header would reach the destination.
         if !is_tls && let Some(credentials) = proxy.as_ref().and_then(Intercept::basic_auth) {
             request.headers_mut().insert(PROXY_AUTHORIZATION, credentials.clone());
         }
+
         let response = self.0.pool.request(request.map(Full::new)).await;
         let response = response.map_err(|error| classify(host, is_tls, proxy.as_ref(), &error))?;
+
         // Callers would take this status for a final rejection by the destination.
         if proxy.is_some() && response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
             return Err(unreachable(host, proxy.as_ref(), "proxy authorization required"));
         }
+
         let (parts, body) = response.into_parts();
         let body = Limited::new(body, bytes_max).collect().await;
         let body = body.map_err(|source| RequestError::Broken { host: host.to_owned(), source })?.to_bytes();
@@ -168,6 +177,7 @@ fn classify(host: &str, is_tls: bool, proxy: Option<&Intercept>, error: &legacy:
     if !error.is_connect() {
         return RequestError::Broken { host: host.to_owned(), source: cause.to_string().into() };
     }
+
     // A failed handshake with a proxy is wrapped in a tunnel error instead.
     let is_destination = is_tls && error.source().is_some_and(|source| source.is::<io::Error>());
     match cause.downcast_ref::<TlsError>() {

@@ -16,25 +16,17 @@ pub(crate) struct Proxies(Matcher);
 impl Proxies {
     /// `variable` returns the value of an environment variable. The upper-case name takes precedence unless it is empty.
     pub(crate) fn new(variable: impl Fn(&str) -> Option<String>) -> Proxies {
-        let value = |name: &str| {
-            let values = [variable(name), variable(&name.to_ascii_lowercase())].into_iter().flatten();
-            values.map(|value| value.trim().to_owned()).find(|value| !value.is_empty()).unwrap_or_default()
-        };
-        let proxy = |name: &str| {
-            let url = value(name);
-            let sample = Uri::from_static("http://example.invalid");
-            if !url.is_empty() && Matcher::builder().all(&url).build().intercept(&sample).is_none() {
-                // The value may contain a password.
-                warn!(variable = name, "ignoring an invalid proxy URL; use the form http://host:port");
-            }
-            url
-        };
-        let excluded = value("NO_PROXY");
+        let excluded = read_variable(&variable, "NO_PROXY");
         // The matcher applies `*` to names only, not to IP addresses.
         if excluded.split(',').any(|entry| entry.trim() == "*") {
             return Proxies(Matcher::builder().build());
         }
-        let matcher = Matcher::builder().https(proxy("HTTPS_PROXY")).http(proxy("HTTP_PROXY")).all(proxy("ALL_PROXY"));
+
+        let matcher = Matcher::builder()
+            .https(read_proxy_url(&variable, "HTTPS_PROXY"))
+            .http(read_proxy_url(&variable, "HTTP_PROXY"))
+            .all(read_proxy_url(&variable, "ALL_PROXY"));
+
         Proxies(matcher.no(excluded).build())
     }
 
@@ -42,6 +34,23 @@ impl Proxies {
     pub(crate) fn select(&self, uri: &Uri) -> Option<Intercept> {
         if is_loopback(uri.host()?) { None } else { self.0.intercept(uri) }
     }
+}
+
+/// The first non-empty value of the variable, by its upper-case and then its lower-case name.
+fn read_variable(variable: &impl Fn(&str) -> Option<String>, name: &str) -> String {
+    let values = [variable(name), variable(&name.to_ascii_lowercase())].into_iter().flatten();
+    values.map(|value| value.trim().to_owned()).find(|value| !value.is_empty()).unwrap_or_default()
+}
+
+/// Reads a proxy variable, and logs a warning if the matcher will ignore its value.
+fn read_proxy_url(variable: &impl Fn(&str) -> Option<String>, name: &str) -> String {
+    let url = read_variable(variable, name);
+    let sample = Uri::from_static("http://example.invalid");
+    if !url.is_empty() && Matcher::builder().all(&url).build().intercept(&sample).is_none() {
+        // The value is not logged, because it may contain a password.
+        warn!(variable = name, "ignoring an invalid proxy URL; use the form http://host:port");
+    }
+    url
 }
 
 fn is_loopback(host: &str) -> bool {
@@ -58,8 +67,9 @@ mod tests {
     use super::*;
 
     fn selected(variables: &[(&str, &str)], url: &str) -> Option<String> {
-        let variable = |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, url)| (*url).to_owned());
-        let proxy = Proxies::new(variable).select(&url.parse().unwrap())?;
+        let proxies =
+            Proxies::new(|name| variables.iter().find(|(key, _)| *key == name).map(|(_, url)| (*url).to_owned()));
+        let proxy = proxies.select(&url.parse().unwrap())?;
         proxy.uri().host().map(str::to_owned)
     }
 

@@ -19,11 +19,14 @@ fn client(root: Option<&Path>, proxy: Option<String>) -> Client {
     Client::with_proxies(root, Proxies::new(|name| proxy.clone().filter(|_| name == "ALL_PROXY")))
 }
 
-async fn get(client: &Client, url: &str, limits: Limits) -> Result<Bytes, String> {
-    match client.send(Request::get(url).body(Bytes::new()).unwrap(), limits).await {
-        Ok(response) => Ok(response.into_body()),
-        Err(error) => Err(error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))),
-    }
+async fn get(client: &Client, url: &str, limits: Limits) -> Result<Bytes, RequestError> {
+    client.send(Request::get(url).body(Bytes::new()).unwrap(), limits).await.map(Response::into_body)
+}
+
+/// Sends a request that must fail, and returns the error's message with its direct cause.
+async fn get_error(client: &Client, url: &str, limits: Limits) -> String {
+    let error = get(client, url, limits).await.unwrap_err();
+    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
 async fn listen() -> (TcpListener, SocketAddr) {
@@ -43,36 +46,39 @@ async fn exchange(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), response: 
     head
 }
 
-async fn server(response: &'static str) -> (SocketAddr, JoinHandle<String>) {
+async fn spawn_server(response: &'static str) -> (SocketAddr, JoinHandle<String>) {
     let (listener, address) = listen().await;
     (address, tokio::spawn(async move { exchange(&mut listener.accept().await.unwrap().0, response).await }))
 }
 
 /// A proxy that is also the TLS server `service.test`. Returns its certificate and the heads of both requests.
-async fn tunnel() -> (SocketAddr, NamedTempFile, JoinHandle<Option<(String, String)>>) {
+async fn spawn_tunnel_proxy() -> (SocketAddr, NamedTempFile, JoinHandle<Option<(String, String)>>) {
     let certified = rcgen::generate_simple_self_signed(["service.test".to_owned()]).unwrap();
     let root = NamedTempFile::new().unwrap();
     std::fs::write(root.path(), certified.cert.pem()).unwrap();
     let key = PrivatePkcs8KeyDer::from(certified.signing_key.serialize_der());
+
     let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
         .with_single_cert(vec![certified.cert.der().clone()], key.into())
         .unwrap();
+
     let (listener, address) = listen().await;
     let heads = tokio::spawn(async move {
         let (mut socket, _) = listener.accept().await.unwrap();
-        let outer = exchange(&mut socket, "HTTP/1.1 200 OK\r\n\r\n").await;
+        let connect_head = exchange(&mut socket, "HTTP/1.1 200 OK\r\n\r\n").await;
         let mut stream = TlsAcceptor::from(Arc::new(config)).accept(socket).await.ok()?;
-        Some((outer, exchange(&mut stream, OK).await))
+        Some((connect_head, exchange(&mut stream, OK).await))
     });
+
     (address, root, heads)
 }
 
 #[tokio::test]
 async fn url_credentials_are_decoded_and_sent_as_basic_auth() {
-    let (address, head) = server(OK).await;
+    let (address, head) = spawn_server(OK).await;
     assert_eq!(get(&client(None, None), &format!("http://me:p%40ss@{address}/a?b"), LIMITS).await.unwrap(), "ok");
     let head = head.await.unwrap();
     assert!(head.starts_with("GET /a?b HTTP/1.1\r\n"), "{head}");
@@ -82,13 +88,13 @@ async fn url_credentials_are_decoded_and_sent_as_basic_auth() {
 
 #[tokio::test]
 async fn errors_do_not_show_credentials() {
-    let error = get(&client(None, None), "ftp://me:secret@localhost/a", LIMITS).await.unwrap_err();
+    let error = get_error(&client(None, None), "ftp://me:secret@localhost/a", LIMITS).await;
     assert_eq!(error, "`ftp://localhost/a` is not a URL that starts with https:// or http://");
 }
 
 #[tokio::test]
 async fn http_is_forwarded_by_the_proxy() {
-    let (address, head) = server(OK).await;
+    let (address, head) = spawn_server(OK).await;
     let client = client(None, Some(format!("http://me:p%40ss@{address}")));
     assert_eq!(get(&client, "http://service.test/a", LIMITS).await.unwrap(), "ok");
     let head = head.await.unwrap();
@@ -98,26 +104,29 @@ async fn http_is_forwarded_by_the_proxy() {
 
 #[tokio::test]
 async fn https_is_tunnelled_and_only_the_proxy_gets_its_credentials() {
-    let (address, root, heads) = tunnel().await;
+    let (address, root, heads) = spawn_tunnel_proxy().await;
     let client = client(Some(root.path()), Some(format!("http://me:p%40ss@{address}")));
     assert_eq!(get(&client, "https://service.test/a", LIMITS).await.unwrap(), "ok");
-    let (outer, inner) = heads.await.unwrap().unwrap();
-    assert!(outer.starts_with("CONNECT service.test:443 ") && outer.contains("Basic bWU6cEBzcw=="), "{outer}");
-    assert_eq!(inner, "GET /a HTTP/1.1\r\nhost: service.test\r\n\r\n");
+    let (connect_head, request_head) = heads.await.unwrap().unwrap();
+    assert!(
+        connect_head.starts_with("CONNECT service.test:443 ") && connect_head.contains("Basic bWU6cEBzcw=="),
+        "{connect_head}"
+    );
+    assert_eq!(request_head, "GET /a HTTP/1.1\r\nhost: service.test\r\n\r\n");
 }
 
 #[tokio::test]
-async fn an_untrusted_certificate_is_named() {
-    let (address, _root, _heads) = tunnel().await;
-    let error = get(&client(None, Some(address.to_string())), "https://service.test", LIMITS).await.unwrap_err();
+async fn an_untrusted_certificate_is_reported() {
+    let (address, _root, _heads) = spawn_tunnel_proxy().await;
+    let error = get_error(&client(None, Some(address.to_string())), "https://service.test", LIMITS).await;
     assert!(error.starts_with("the certificate of service.test is not trusted: "), "{error}");
 }
 
 #[tokio::test]
-async fn a_proxy_that_rejects_the_credentials_is_named() {
+async fn a_proxy_that_rejects_the_credentials_is_reported() {
     for url in ["http://service.test", "https://service.test"] {
-        let (address, _head) = server("HTTP/1.1 407 No\r\ncontent-length: 0\r\n\r\n").await;
-        let error = get(&client(None, Some(format!("http://me:secret@{address}"))), url, LIMITS).await.unwrap_err();
+        let (address, _head) = spawn_server("HTTP/1.1 407 No\r\ncontent-length: 0\r\n\r\n").await;
+        let error = get_error(&client(None, Some(format!("http://me:secret@{address}"))), url, LIMITS).await;
         assert!(error.starts_with(&format!("service.test cannot be reached: proxy {address}: ")), "{error}");
         assert!(error.ends_with("proxy authorization required") && !error.contains("secret"), "{error}");
     }
@@ -126,12 +135,12 @@ async fn a_proxy_that_rejects_the_credentials_is_named() {
 #[tokio::test]
 async fn responses_are_limited_in_time_and_size() {
     let client = client(None, None);
-    let (_silent, address) = listen().await;
+    let (_idle_listener, address) = listen().await;
     let limits = Limits { within: Duration::from_secs(1), ..LIMITS };
-    let error = get(&client, &format!("http://{address}"), limits).await.unwrap_err();
+    let error = get_error(&client, &format!("http://{address}"), limits).await;
     assert_eq!(error, "127.0.0.1 did not respond within 1 s");
 
-    let (address, _head) = server(OK).await;
-    let error = get(&client, &format!("http://{address}"), Limits { bytes: 1, ..LIMITS }).await.unwrap_err();
+    let (address, _head) = spawn_server(OK).await;
+    let error = get_error(&client, &format!("http://{address}"), Limits { bytes: 1, ..LIMITS }).await;
     assert_eq!(error, "the connection to 127.0.0.1 failed: length limit exceeded");
 }

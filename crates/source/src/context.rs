@@ -22,7 +22,7 @@ use crate::tree::{self, Modes};
 const DOCKERFILE: &str = "Dockerfile";
 /// The limit for a Dockerfile and for an ignore file.
 pub const DOCKERFILE_BYTES_MAX: usize = 256 << 10;
-const RESERVED: &str = ".orca-build";
+const RESERVED_DIRECTORY: &str = ".orca-build";
 /// Files that describe the deployment. Changing the number of replicas must not rebuild the image.
 const PROJECT_FILES: [&str; 10] = [
     "service.toml",
@@ -80,25 +80,26 @@ pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
     let root = request.resolve(&directory.join(&build.path)).map_err(|error| {
         SourceError::unreadable(&build.path, &error).fix("correct `path` in `[service.build]`; it names a directory")
     })?;
+
     let name = build.dockerfile.as_deref().unwrap_or_else(|| default_dockerfile(&root));
-    let dockerfile = request.text(&root, name)?;
+    let dockerfile = request.read_text(&root, name)?;
     if dockerfile.is_none() && (build.dockerfile.is_some() || build.target.is_some()) {
         return Err(SourceError::new(format!("there is no {name} in {}", build.path))
             .fix("correct `dockerfile` in `[service.build]`; it is relative to the build's `path`"));
     }
+
     if dockerfile.is_none() && !build.secrets.is_empty() {
         return Err(SourceError::new(format!("the build has secrets, but there is no {name} in {}", build.path))
             .why("a generated Dockerfile cannot read them")
             .fix("add a Dockerfile with `RUN --mount=type=secret,id=ID`, or remove `secrets`"));
     }
-    let modes = if within.is_some() { Modes::Git } else { Modes::OnDisk };
-    let list =
-        |patterns: &str| tree::list(&root, &request.ignore(&root, name, dockerfile.as_deref(), patterns)?, modes);
+
     // Docker reads only the paths that are copied, so an unreadable or huge directory beside them is not an error.
-    let mut entries = list("").or_else(|error| match dockerfile.as_deref().and_then(copied::patterns) {
-        Some(patterns) => list(&patterns),
-        None => Err(error),
+    let mut entries = request.list_entries(&root, name, dockerfile.as_deref(), "").or_else(|error| {
+        let Some(patterns) = dockerfile.as_deref().and_then(copied::patterns) else { return Err(error) };
+        request.list_entries(&root, name, dockerfile.as_deref(), &patterns)
     })?;
+
     let (dockerfile, mut added, generated) = match dockerfile {
         Some(text) => (text, BTreeMap::new(), None),
         None => {
@@ -110,15 +111,18 @@ pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
             (dockerfile, files, Some(summary))
         }
     };
-    let copy = format!("{RESERVED}/{DOCKERFILE}");
-    added.insert(format!("{copy}.dockerignore"), format!("{RESERVED}\n").into_bytes());
+
+    let copy = format!("{RESERVED_DIRECTORY}/{DOCKERFILE}");
+    added.insert(format!("{copy}.dockerignore"), format!("{RESERVED_DIRECTORY}\n").into_bytes());
     added.insert(copy.clone(), dockerfile.into_bytes());
+
     for (path, bytes) in &added {
         for (end, _) in path.match_indices('/') {
             entries.insert(path[..end].to_owned(), Entry::Directory { mode: 0o755 });
         }
         entries.insert(path.clone(), tree::entry_of(bytes));
     }
+
     let manifest = Manifest { dockerfile: copy, entries };
     manifest.check().map_err(SourceError::new)?;
     Ok(Context { manifest, generated, root, added })
@@ -143,7 +147,7 @@ impl Request<'_> {
     }
 
     /// Reads a Dockerfile or an ignore file, if it exists.
-    fn text(&self, root: &Path, name: &str) -> Result<Option<String>, SourceError> {
+    fn read_text(&self, root: &Path, name: &str) -> Result<Option<String>, SourceError> {
         match self.resolve(&root.join(name)).and_then(|path| tree::read(&path, DOCKERFILE_BYTES_MAX)) {
             Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -151,15 +155,34 @@ impl Request<'_> {
         }
     }
 
-    /// The `first` patterns and Orca's defaults, then the user's patterns, which can override them, then the paths that
-    /// are never included.
-    fn ignore(&self, root: &Path, name: &str, dockerfile: Option<&str>, first: &str) -> Result<Ignore, SourceError> {
+    /// Lists the entries of the context that are not ignored. `name` and `dockerfile` are the Dockerfile's name and text.
+    fn list_entries(
+        &self,
+        root: &Path,
+        name: &str,
+        dockerfile: Option<&str>,
+        initial_patterns: &str,
+    ) -> Result<tree::Entries, SourceError> {
+        let modes = if self.within.is_some() { Modes::Git } else { Modes::OnDisk };
+        tree::list(root, &self.ignore_rules(root, name, dockerfile, initial_patterns)?, modes)
+    }
+
+    /// Combines `initial_patterns`, Orca's defaults, the user's patterns and the paths that are never included, in this
+    /// order. Later patterns override earlier ones.
+    fn ignore_rules(
+        &self,
+        root: &Path,
+        name: &str,
+        dockerfile: Option<&str>,
+        initial_patterns: &str,
+    ) -> Result<Ignore, SourceError> {
         let instructions = dockerfile.unwrap_or_default();
         let mut ignore = Ignore::default();
-        ignore.extend(first).map_err(SourceError::new)?;
+        ignore.extend(initial_patterns).map_err(|error| SourceError::new(error.to_string()))?;
         if !instructions.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == "git") {
             ignore.exclude(".git");
         }
+
         if let Ok(directory) = fs::canonicalize(self.directory)
             && let Ok(inner) = directory.strip_prefix(root)
         {
@@ -167,23 +190,28 @@ impl Request<'_> {
                 ignore.exclude(&inner.join(file).to_string_lossy());
             }
         }
+
         if dockerfile.is_none() {
-            ignore.extend(IGNORED_WITH_NIXPACKS).map_err(SourceError::new)?;
+            ignore.extend(IGNORED_WITH_NIXPACKS).map_err(|error| SourceError::new(error.to_string()))?;
         }
+
         for file in [format!("{name}.dockerignore"), ".dockerignore".to_owned()] {
-            if let Some(text) = self.text(root, &file)? {
-                let invalid = |why: String| SourceError::new(format!("{file} is not valid")).why(why);
-                ignore.extend(&text).map_err(invalid)?;
+            if let Some(text) = self.read_text(root, &file)? {
+                ignore
+                    .extend(&text)
+                    .map_err(|error| SourceError::new(format!("{file} is not valid")).why(error.to_string()))?;
                 break;
             }
         }
-        ignore.exclude(RESERVED);
+
+        ignore.exclude(RESERVED_DIRECTORY);
         if dockerfile.is_none() {
             ignore.exclude(nixpacks::DIRECTORY);
         }
         if self.within.is_some() {
             ignore.exclude(".git");
         }
+
         Ok(ignore)
     }
 }
@@ -209,8 +237,20 @@ mod tests {
     }
 
     fn paths(context: &Context) -> String {
-        let paths = context.manifest.entries.keys().filter(|path| !path.starts_with(RESERVED));
+        let paths = context.manifest.entries.keys().filter(|path| !path.starts_with(RESERVED_DIRECTORY));
         paths.cloned().collect::<Vec<_>>().join(" ")
+    }
+
+    fn build_with_dockerfile(name: &str) -> BuildSpec {
+        BuildSpec { path: "app".to_owned(), dockerfile: Some(name.to_owned()), ..BuildSpec::default() }
+    }
+
+    fn read_content(context: &Context, path: &str) -> String {
+        io::read_to_string(context.open(path).unwrap()).unwrap()
+    }
+
+    fn read_manifest(directory: &Path) -> Manifest {
+        read_at(directory, &BuildSpec::default(), None).unwrap().manifest
     }
 
     #[test]
@@ -226,24 +266,25 @@ mod tests {
         let sha256 = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad".to_owned();
         assert_eq!(context.manifest.entries["run"], Entry::File { mode: 0o750, size: 3, sha256 });
         assert_eq!(context.manifest.entries["link"], Entry::Link { target: "logs".to_owned() });
-        let content = |path: &str| io::read_to_string(context.open(path).unwrap()).unwrap();
-        assert_eq!(content(&context.manifest.dockerfile), "FROM a");
-        assert_eq!(content("run"), "abc");
+
+        assert_eq!(read_content(&context, &context.manifest.dockerfile), "FROM a");
+        assert_eq!(read_content(&context, "run"), "abc");
         assert!(["logs/a", "link", "link/a"].iter().all(|path| context.open(path).is_err()));
     }
 
     #[test]
     fn the_manifest_changes_with_every_input_and_with_nothing_else() {
         let tree = tempfile::tempdir().unwrap();
-        let manifest = || read_at(tree.path(), &BuildSpec::default(), None).unwrap().manifest;
+
         write(tree.path(), &[("Dockerfile", "FROM a"), (".dockerignore", "Dockerfile\n*.log"), ("a", "1")]);
-        let first = manifest();
+        let first = read_manifest(tree.path());
         write(tree.path(), &[("a", "1"), ("a.log", ""), ("service.toml", ""), (".git/HEAD", "")]);
-        assert_eq!(manifest(), first);
+        assert_eq!(read_manifest(tree.path()), first);
+
         for file in [("a", "2"), ("Dockerfile", "FROM b"), ("b", "")] {
-            let before = manifest();
+            let before = read_manifest(tree.path());
             write(tree.path(), &[file]);
-            assert_ne!(manifest(), before, "{file:?}");
+            assert_ne!(read_manifest(tree.path()), before, "{file:?}");
         }
     }
 
@@ -251,6 +292,7 @@ mod tests {
     fn project_files_and_git_are_included_only_on_request() {
         let tree = tempfile::tempdir().unwrap();
         write(tree.path(), &[("service.toml", ""), (".git/HEAD", ""), ("app/service.toml", "")]);
+
         for (dockerfile, ignore, expected) in [
             ("COPY . .", "", "app app/service.toml"),
             ("COPY service.toml .", "", "app app/service.toml service.toml"),
@@ -270,14 +312,14 @@ mod tests {
         let tree = tempfile::tempdir().unwrap();
         write(tree.path(), &[("web.docker", "FROM a"), ("web.docker.dockerignore", "a")]);
         write(tree.path(), &[("app/.dockerignore", "b"), ("app/a", ""), ("app/b", "")]);
-        let with = |name: &str| BuildSpec {
-            path: "app".to_owned(),
-            dockerfile: Some(name.to_owned()),
-            ..BuildSpec::default()
-        };
-        assert_eq!(paths(&read_at(tree.path(), &with("../web.docker"), None).unwrap()), ".dockerignore b");
+
         assert_eq!(
-            read_at(tree.path(), &with("web.docker"), None).unwrap_err().message,
+            paths(&read_at(tree.path(), &build_with_dockerfile("../web.docker"), None).unwrap()),
+            ".dockerignore b"
+        );
+
+        assert_eq!(
+            read_at(tree.path(), &build_with_dockerfile("web.docker"), None).unwrap_err().message,
             "there is no web.docker in app"
         );
     }
@@ -289,6 +331,7 @@ mod tests {
             tree.path(),
             &[("outside/Dockerfile", "FROM a"), ("repo/Dockerfile", "RUN git"), ("repo/.git/config", "")],
         );
+
         let repo = tree.path().join("repo");
         symlink("../outside", repo.join("link")).unwrap();
         fs::set_permissions(repo.join("Dockerfile"), fs::Permissions::from_mode(0o600)).unwrap();

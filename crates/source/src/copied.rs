@@ -9,23 +9,27 @@ pub fn patterns(dockerfile: &str) -> Option<String> {
         let instruction = words.next().unwrap_or_default().to_ascii_uppercase();
         let words: Vec<&str> = words.collect();
         let (flags, paths) = words.split_at(words.iter().take_while(|word| word.starts_with("--")).count());
-        let is_bind = |flag: &&str| {
-            let is_other = ["type=cache", "type=secret", "type=tmpfs", "from="].iter().any(|part| flag.contains(*part));
-            flag.starts_with("--mount") && !is_other
-        };
+
         match instruction.as_str() {
             "COPY" if flags.iter().any(|flag| flag.starts_with("--from=")) => {}
             "COPY" | "ADD" => {
                 for source in paths.split_last()?.1 {
-                    names.push(format!("!{}", top_name(source)?));
+                    names.push(format!("!{}", first_component(source)?));
                 }
             }
-            "RUN" if flags.iter().any(is_bind) => return None,
+            "RUN" if flags.iter().any(|flag| is_context_bind_mount(flag)) => return None,
             "ONBUILD" => return None,
             _ => {}
         }
     }
+
     (!names.is_empty()).then(|| format!("*\n{}", names.join("\n")))
+}
+
+/// Whether this flag of `RUN` mounts the build context.
+fn is_context_bind_mount(flag: &str) -> bool {
+    let is_other = ["type=cache", "type=secret", "type=tmpfs", "from="].iter().any(|part| flag.contains(*part));
+    flag.starts_with("--mount") && !is_other
 }
 
 /// The text without comments, with each instruction on one line.
@@ -36,7 +40,7 @@ pub fn instructions(dockerfile: &str) -> String {
 }
 
 /// The first component of a path, unless the path has variables, quotes, escapes or `..`.
-fn top_name(path: &str) -> Option<&str> {
+fn first_component(path: &str) -> Option<&str> {
     let is_plain = !path.contains(['$', '"', '\'', '\\', '`', '[']) && !path.contains("..");
     path.split('/').find(|name| !matches!(*name, "" | ".")).filter(|_| is_plain)
 }

@@ -59,7 +59,8 @@ pub fn detect(directory: &Path) -> Option<Detected> {
 /// The first TCP port that the last stage exposes, or else its variable `PORT`.
 fn port(dockerfile: &str) -> Option<u16> {
     let text = copied::instructions(dockerfile);
-    let (mut finished, mut stage) = (Vec::<Stage>::new(), Stage::default());
+    let mut finished = Vec::<Stage>::new();
+    let mut stage = Stage::default();
     for line in text.lines() {
         let mut words = line.split_whitespace().filter(|word| !word.starts_with("--"));
         let instruction = words.next().unwrap_or_default().to_ascii_uppercase();
@@ -68,10 +69,14 @@ fn port(dockerfile: &str) -> Option<u16> {
             ("FROM", [base, rest @ ..]) => {
                 finished.push(std::mem::take(&mut stage));
                 // The first entry has the arguments that are declared before any stage.
-                stage = finished.iter().rfind(|it| it.name.eq_ignore_ascii_case(base)).unwrap_or(&finished[0]).clone();
+                stage = finished
+                    .iter()
+                    .rfind(|earlier| earlier.name.eq_ignore_ascii_case(base))
+                    .unwrap_or(&finished[0])
+                    .clone();
                 stage.name = rest.get(1).copied().unwrap_or_default().to_owned();
             }
-            ("EXPOSE", ports) => stage.exposed = stage.exposed.or(ports.iter().find_map(|port| stage.number(port))),
+            ("EXPOSE", ports) => stage.exposed = stage.exposed.or(ports.iter().find_map(|port| stage.parse_port(port))),
             ("ENV", [name, value]) if !name.contains('=') => stage.set(name, value),
             ("ENV" | "ARG", pairs) => {
                 pairs.iter().filter_map(|pair| pair.split_once('=')).for_each(|(name, value)| stage.set(name, value));
@@ -79,21 +84,22 @@ fn port(dockerfile: &str) -> Option<u16> {
             _ => {}
         }
     }
-    stage.exposed.or_else(|| stage.number("$PORT"))
+
+    stage.exposed.or_else(|| stage.parse_port("$PORT"))
 }
 
 impl Stage {
     fn set(&mut self, name: &str, value: &str) {
-        let value = self.expanded(value);
+        let value = self.expand(value);
         self.variables.insert(name.to_owned(), value);
     }
 
-    fn number(&self, word: &str) -> Option<u16> {
-        self.expanded(word.strip_suffix("/tcp").unwrap_or(word)).parse().ok().filter(|port| *port != 0)
+    fn parse_port(&self, word: &str) -> Option<u16> {
+        self.expand(word.strip_suffix("/tcp").unwrap_or(word)).parse().ok().filter(|port| *port != 0)
     }
 
     /// Expands a word that is entirely `$NAME`, `${NAME}` or `${NAME:-default}`.
-    fn expanded(&self, word: &str) -> String {
+    fn expand(&self, word: &str) -> String {
         let word = word.trim_matches(['"', '\'']);
         let Some(name) = word.strip_prefix('$').map(|name| name.trim_matches(['{', '}'])) else {
             return word.to_owned();

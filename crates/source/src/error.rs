@@ -8,7 +8,9 @@ use std::path::Path;
 #[error("{message}")]
 pub struct SourceError {
     pub message: String,
+    /// The causes.
     pub why: Vec<String>,
+    /// The suggested next steps.
     pub fix: Vec<String>,
 }
 
@@ -21,8 +23,8 @@ impl SourceError {
         SourceError::new(format!("{} cannot be read", path.as_ref().display())).why(error.to_string())
     }
 
-    pub(crate) fn why(mut self, why: impl Into<String>) -> SourceError {
-        self.why.push(why.into());
+    pub(crate) fn why(mut self, cause: impl Into<String>) -> SourceError {
+        self.why.push(cause.into());
         self
     }
 

@@ -3,9 +3,19 @@
 //!
 //! Matching tracks the set of reachable positions in a pattern, so no pattern takes exponential time.
 
-/// Every pattern is compared with every path.
+/// Bounds the matching time, because every pattern is compared with every path.
 const PATTERNS_MAX: usize = 2000;
 
+/// The reason why an ignore file is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum IgnoreError {
+    #[error("it exceeds the limit of {PATTERNS_MAX} patterns")]
+    TooManyPatterns,
+    #[error("line {line}: {cause}")]
+    InvalidPattern { line: usize, cause: &'static str },
+}
+
+/// The patterns of one or more ignore files, in order.
 #[derive(Debug, Default)]
 pub struct Ignore {
     patterns: Vec<Pattern>,
@@ -26,32 +36,34 @@ struct Pattern {
 enum Token {
     Literal(char),
     /// `?`
-    One,
+    AnyChar,
     /// `[a-z]` or `[^a-z]`
     Class {
         is_negated: bool,
         ranges: Vec<(char, char)>,
     },
     /// `*`
-    Name,
+    AnyWithinComponent,
     /// Any text, including `/`.
-    Anything,
-    /// Makes the next two tokens optional. `**/` is this, `Anything` and `/`.
+    AnyText,
+    /// Makes the next two tokens optional. `**/` is this, `AnyText` and `/`.
     Optional,
 }
 
 impl Ignore {
     /// Appends the patterns of a file. The error names the line.
-    pub fn extend(&mut self, text: &str) -> Result<(), String> {
+    pub fn extend(&mut self, text: &str) -> Result<(), IgnoreError> {
         for (index, line) in text.strip_prefix('\u{feff}').unwrap_or(text).lines().enumerate() {
             // An indented `#` is part of a pattern.
             if line.starts_with('#') || line.trim().is_empty() {
                 continue;
             }
             if self.patterns.len() == PATTERNS_MAX {
-                return Err(format!("it exceeds the limit of {PATTERNS_MAX} patterns"));
+                return Err(IgnoreError::TooManyPatterns);
             }
-            self.patterns.push(Pattern::parse(line.trim()).map_err(|cause| format!("line {}: {cause}", index + 1))?);
+            self.patterns.push(
+                Pattern::parse(line.trim()).map_err(|cause| IgnoreError::InvalidPattern { line: index + 1, cause })?,
+            );
         }
         Ok(())
     }
@@ -91,41 +103,46 @@ impl Pattern {
         if text.is_empty() {
             return Err("`!` must be followed by a pattern");
         }
-        let text = cleaned(text);
+
+        let text = normalize_path(text);
         let mut characters = text.chars().peekable();
         let mut tokens = Vec::new();
+
         // Docker treats `**` followed only by plain characters as a suffix, so `**.log` matches `a/b.log`.
         if let Some(rest) = text.strip_prefix("**")
             && !rest.starts_with('/')
             && !rest.contains(['*', '?', '[', ']', '\\'])
         {
-            tokens.push(Token::Anything);
+            tokens.push(Token::AnyText);
             characters = rest.chars().peekable();
         }
+
         while let Some(character) = characters.next() {
             match character {
                 '*' if characters.peek() == Some(&'*') => {
                     characters.next();
                     characters.next_if_eq(&'/');
                     match characters.peek() {
-                        None => tokens.push(Token::Anything),
-                        Some(_) => tokens.extend([Token::Optional, Token::Anything, Token::Literal('/')]),
+                        None => tokens.push(Token::AnyText),
+                        Some(_) => tokens.extend([Token::Optional, Token::AnyText, Token::Literal('/')]),
                     }
                 }
-                '*' => tokens.push(Token::Name),
-                '?' => tokens.push(Token::One),
-                '[' => tokens.push(class(&mut characters).ok_or("`[` starts no valid character class; write `\\[`")?),
+                '*' => tokens.push(Token::AnyWithinComponent),
+                '?' => tokens.push(Token::AnyChar),
+                '[' => {
+                    tokens.push(parse_class(&mut characters).ok_or("`[` starts no valid character class; write `\\[`")?)
+                }
                 '\\' => tokens.push(Token::Literal(characters.next().ok_or("a pattern cannot end with `\\`")?)),
                 other => tokens.push(Token::Literal(other)),
             }
         }
+
         Ok(Pattern { is_exception, tokens })
     }
 
     fn matches(&self, path: &str) -> bool {
         // Most paths fail at their last characters, which are cheap to compare.
-        let literal = |token: &Token| if let Token::Literal(c) = token { Some(*c).filter(|c| *c != '/') } else { None };
-        let mut ends = self.tokens.iter().rev().map_while(literal).zip(path.chars().rev());
+        let mut ends = self.tokens.iter().rev().map_while(literal_char).zip(path.chars().rev());
         ends.all(|(expected, found)| expected == found) && self.positions(path)[self.tokens.len()]
     }
 
@@ -135,47 +152,50 @@ impl Pattern {
         let mut next = current.clone();
         current[0] = true;
         self.skip_empty(&mut current);
+
         for character in text.chars() {
             next.fill(false);
-            for (at, token) in self.tokens.iter().enumerate().filter(|(at, _)| current[*at]) {
+            for (index, token) in self.tokens.iter().enumerate().filter(|(index, _)| current[*index]) {
                 match token {
-                    Token::Literal(expected) => next[at + 1] |= character == *expected,
-                    Token::One => next[at + 1] |= character != '/',
+                    Token::Literal(expected) => next[index + 1] |= character == *expected,
+                    Token::AnyChar => next[index + 1] |= character != '/',
                     Token::Class { is_negated, ranges } => {
                         let is_listed = ranges.iter().any(|(low, high)| (*low..=*high).contains(&character));
-                        next[at + 1] |= is_listed != *is_negated;
+                        next[index + 1] |= is_listed != *is_negated;
                     }
-                    Token::Name => next[at] |= character != '/',
-                    Token::Anything => next[at] = true,
+                    Token::AnyWithinComponent => next[index] |= character != '/',
+                    Token::AnyText => next[index] = true,
                     Token::Optional => {}
                 }
             }
+
             self.skip_empty(&mut next);
             std::mem::swap(&mut current, &mut next);
             if !current.contains(&true) {
                 break;
             }
         }
+
         current
     }
 
     /// Adds the positions behind tokens that can match the empty text.
     fn skip_empty(&self, positions: &mut [bool]) {
-        for (at, token) in self.tokens.iter().enumerate() {
-            if !positions[at] {
+        for (index, token) in self.tokens.iter().enumerate() {
+            if !positions[index] {
                 continue;
             }
             match token {
-                Token::Name | Token::Anything => positions[at + 1] = true,
-                Token::Optional => (positions[at + 1], positions[at + 3]) = (true, true),
-                Token::Literal(_) | Token::One | Token::Class { .. } => {}
+                Token::AnyWithinComponent | Token::AnyText => positions[index + 1] = true,
+                Token::Optional => (positions[index + 1], positions[index + 3]) = (true, true),
+                Token::Literal(_) | Token::AnyChar | Token::Class { .. } => {}
             }
         }
     }
 }
 
 /// Resolves `.` and `..` in the text, and removes leading, trailing and repeated slashes.
-fn cleaned(text: &str) -> String {
+fn normalize_path(text: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     for part in text.split('/').filter(|part| !matches!(*part, "" | ".")) {
         if part == ".." && (text.starts_with('/') || parts.last().is_some_and(|last| *last != "..")) {
@@ -187,22 +207,31 @@ fn cleaned(text: &str) -> String {
     parts.join("/")
 }
 
+/// The character of a literal token, unless it is a slash.
+fn literal_char(token: &Token) -> Option<char> {
+    if let Token::Literal(c) = token { Some(*c).filter(|c| *c != '/') } else { None }
+}
+
 /// Parses the text after a `[`.
-fn class(characters: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Option<Token> {
-    let member = |characters: &mut std::iter::Peekable<std::str::Chars<'_>>| match characters.next()? {
-        '\\' => characters.next(),
-        '-' | ']' => None,
-        other => Some(other),
-    };
+fn parse_class(characters: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Option<Token> {
     let is_negated = characters.next_if_eq(&'^').is_some();
     let mut ranges = Vec::new();
     loop {
-        let low = member(characters)?;
-        let high = if characters.next_if_eq(&'-').is_some() { member(characters)? } else { low };
+        let low = parse_class_member(characters)?;
+        let high = if characters.next_if_eq(&'-').is_some() { parse_class_member(characters)? } else { low };
         ranges.push((low, high));
         if characters.next_if_eq(&']').is_some() {
             return Some(Token::Class { is_negated, ranges });
         }
+    }
+}
+
+/// Parses one character of a character class.
+fn parse_class_member(characters: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Option<char> {
+    match characters.next()? {
+        '\\' => characters.next(),
+        '-' | ']' => None,
+        other => Some(other),
     }
 }
 
@@ -220,8 +249,9 @@ mod tests {
     }
 
     /// Whether the path is ignored, and whether a walk skips one of its directories.
-    fn descend(ignore: &Ignore, path: &str) -> (bool, bool) {
-        let (mut matches, mut is_skipped) = (Matches::default(), false);
+    fn walk_to(ignore: &Ignore, path: &str) -> (bool, bool) {
+        let mut matches = Matches::default();
+        let mut is_skipped = false;
         for (end, _) in path.match_indices('/') {
             matches = ignore.matches(&path[..end], &matches);
             is_skipped |= ignore.is_ignored(&matches) && !ignore.has_exception_below(&path[..end], &matches);
@@ -248,7 +278,7 @@ mod tests {
             let ignore = parsed(text);
             for (paths, expected) in [(ignored, true), (included, false)] {
                 for path in paths.split(' ') {
-                    assert_eq!(descend(&ignore, path).0, expected, "{text:?} {path}");
+                    assert_eq!(walk_to(&ignore, path).0, expected, "{text:?} {path}");
                 }
             }
         }
@@ -257,19 +287,19 @@ mod tests {
     #[test]
     fn an_invalid_pattern_is_refused_with_its_line() {
         for text in ["a\n!", "a\n[b", "a\n[]", "a\n[b-]", "a\nb\\"] {
-            assert!(Ignore::default().extend(text).unwrap_err().starts_with("line 2: "), "{text}");
+            assert!(Ignore::default().extend(text).unwrap_err().to_string().starts_with("line 2: "), "{text}");
         }
-        assert!(Ignore::default().extend(&"a\n".repeat(PATTERNS_MAX + 1)).unwrap_err().contains("2000"));
+        assert!(Ignore::default().extend(&"a\n".repeat(PATTERNS_MAX + 1)).unwrap_err().to_string().contains("2000"));
     }
 
     #[test]
     fn many_wildcards_take_no_exponential_time() {
-        assert!(!descend(&parsed(&format!("{}b*", "*a".repeat(50))), &"a".repeat(200)).0);
+        assert!(!walk_to(&parsed(&format!("{}b*", "*a".repeat(50))), &"a".repeat(200)).0);
     }
 
     /// A backtracking matcher for patterns in which `**` is a whole component.
     fn backtrack(pattern: &str, path: &str) -> bool {
-        let mut rests = (0..=path.len()).map(|at| path.split_at(at));
+        let mut rests = (0..=path.len()).map(|index| path.split_at(index));
         match (pattern.strip_prefix("**/"), pattern.as_bytes().first()) {
             _ if pattern == "**" => true,
             (Some(rest), _) => rests.any(|(a, b)| (a.is_empty() || a.ends_with('/')) && backtrack(rest, b)),
@@ -281,6 +311,11 @@ mod tests {
         }
     }
 
+    fn matches_path_or_parent(line: &str, path: &str) -> bool {
+        let mut ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
+        ends.any(|end| backtrack(line.trim_start_matches('!'), &path[..end]))
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 500, ..ProptestConfig::default() })]
 
@@ -289,10 +324,9 @@ mod tests {
             lines in prop::collection::vec(r"!?((\*\*|\*|[ab?]\*?|\*[ab])/){0,2}(\*\*|\*|[ab?]{1,2})", 1..5),
             path in "([ab]{1,2}/){0,3}[ab]{1,2}",
         ) {
-            let ends = || path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
-            let applies = |line: &&String| ends().any(|end| backtrack(line.trim_start_matches('!'), &path[..end]));
-            let expected = lines.iter().rfind(applies).is_some_and(|line| !line.starts_with('!'));
-            let (is_ignored, is_skipped) = descend(&parsed(&lines.join("\n")), &path);
+            let deciding_line = lines.iter().rfind(|line| matches_path_or_parent(line, &path));
+            let expected = deciding_line.is_some_and(|line| !line.starts_with('!'));
+            let (is_ignored, is_skipped) = walk_to(&parsed(&lines.join("\n")), &path);
             prop_assert_eq!(is_ignored, expected);
             prop_assert!(is_ignored || !is_skipped);
         }
@@ -301,7 +335,7 @@ mod tests {
         fn no_text_causes_a_panic(text in r"[ab/*?!\[\]^\\. é\n-]{0,16}", path in "[aé]{1,2}(/[ab]){0,2}") {
             let mut ignore = Ignore::default();
             if ignore.extend(&text).is_ok() {
-                let (is_ignored, is_skipped) = descend(&ignore, &path);
+                let (is_ignored, is_skipped) = walk_to(&ignore, &path);
                 prop_assert!(is_ignored || !is_skipped);
             }
         }

@@ -23,14 +23,15 @@ use crate::tree::{self, Entries, Modes};
 /// The directory of the context in which the generated Dockerfile expects its files.
 pub const DIRECTORY: &str = ".nixpacks";
 /// The program only reads a few files, which takes milliseconds.
-const RUN_MAX: Duration = Duration::from_secs(60);
+const RUN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Larger files are copied as empty ones. The program reads only source files, manifests and lock files.
 const COPIED_BYTES_MAX: u64 = 16 << 20;
 /// The limit on the program's output, and on the total size of the files that it generates.
 const OUTPUT_BYTES_MAX: usize = 4 << 20;
-const NOBODY: u32 = 65534;
-const OVERRIDE: &str = "add a Dockerfile, or describe the build in nixpacks.toml";
+/// The user and group ID of `nobody`.
+const UNPRIVILEGED_ID: u32 = 65534;
+const OVERRIDE_HINT: &str = "add a Dockerfile, or describe the build in nixpacks.toml";
 
 #[derive(Debug)]
 pub struct Input<'a> {
@@ -79,44 +80,51 @@ pub fn find(search: &OsStr) -> Result<PathBuf, SourceError> {
 }
 
 pub fn generate(program: &Path, input: &Input<'_>) -> Result<Generated, SourceError> {
-    let user = (input.is_untrusted && rustix::process::geteuid().is_root()).then_some(NOBODY);
-    let temporary = stage(input, user)
+    let user = (input.is_untrusted && rustix::process::geteuid().is_root()).then_some(UNPRIVILEGED_ID);
+    let temporary = copy_context(input, user)
         .map_err(|error| SourceError::new("the source cannot be copied for nixpacks").why(error.to_string()))?;
+
     let runner = Runner { program, directory: temporary.path(), args: input.args, user };
     let plan: Plan = serde_json::from_str(&runner.run(&["plan", "app"])?)
         .map_err(|error| SourceError::new("nixpacks printed an invalid plan").why(error.to_string()))?;
     if plan.phases.is_empty() {
-        return Err(SourceError::new("there is no Dockerfile, and nixpacks detected no language").fix(OVERRIDE));
+        return Err(SourceError::new("there is no Dockerfile, and nixpacks detected no language").fix(OVERRIDE_HINT));
     }
+
     if let Some(name) = plan.assets.keys().find(|name| name.split('/').any(|part| matches!(part, "" | ".."))) {
         return Err(SourceError::new(format!("the static asset `{name}` is outside the build context"))
             .fix("give it a relative name in nixpacks.toml"));
     }
+
     let output = runner.run(&["build", "app", "--out", "out", "--cache-key", &input.cache_key])?;
     // The Dockerfile would be for a context that contains only that directory.
     if let Some(directory) = output.lines().find_map(|line| line.strip_prefix("Using subdirectory ")) {
         return Err(SourceError::new(format!("nixpacks found the application in the subdirectory {directory}"))
             .fix("set `path` in `[service.build]` to that directory"));
     }
-    let mut files = collect(&temporary.path().join("out"))?;
+
+    let mut files = read_generated_files(&temporary.path().join("out"))?;
     // This script has a random image name, which would change the fingerprint.
     files.remove(&format!("{DIRECTORY}/build.sh"));
     let dockerfile = files.remove(&format!("{DIRECTORY}/Dockerfile"));
-    let dockerfile = dockerfile.ok_or_else(|| SourceError::new("nixpacks generated no Dockerfile").fix(OVERRIDE))?;
+    let dockerfile =
+        dockerfile.ok_or_else(|| SourceError::new("nixpacks generated no Dockerfile").fix(OVERRIDE_HINT))?;
     let dockerfile = with_defaults(&String::from_utf8_lossy(&dockerfile), &plan.variables, input.args)?;
     let summary = output.split("Saved output to:").next().unwrap_or_default().trim().to_owned();
     Ok(Generated { dockerfile, files, summary })
 }
 
 /// Copies the context to `app` in a new temporary directory, without the links that lead out of it.
-fn stage(input: &Input<'_>, user: Option<u32>) -> io::Result<tempfile::TempDir> {
+fn copy_context(input: &Input<'_>, user: Option<u32>) -> io::Result<tempfile::TempDir> {
     let private = fs::Permissions::from_mode(0o700);
     let temporary = tempfile::Builder::new().prefix("orca-nixpacks-").permissions(private).tempdir()?;
     let app = temporary.path().join("app");
     fs::create_dir(&app)?;
+
     for (path, entry) in input.entries {
-        let (original, copy) = (input.root.join(path), app.join(path));
-        let is_inside = || fs::canonicalize(&original).is_ok_and(|resolved| resolved.starts_with(input.root));
+        let original = input.root.join(path);
+        let copy = app.join(path);
+
         match entry {
             Entry::Directory { .. } => fs::create_dir(&copy)?,
             Entry::File { mode, size, .. } => {
@@ -126,14 +134,22 @@ fn stage(input: &Input<'_>, user: Option<u32>) -> io::Result<tempfile::TempDir> 
                 }
                 file.set_permissions(fs::Permissions::from_mode(*mode))?;
             }
-            Entry::Link { target } if !target.starts_with('/') && is_inside() => symlink(target, &copy)?,
+            Entry::Link { target } if !target.starts_with('/') && resolves_within(&original, input.root) => {
+                symlink(target, &copy)?
+            }
             Entry::Link { .. } => continue,
         }
+
         lchown(&copy, user, user)?;
     }
+
     lchown(&app, user, user)?;
     lchown(temporary.path(), user, user)?;
     Ok(temporary)
+}
+
+fn resolves_within(link: &Path, root: &Path) -> bool {
+    fs::canonicalize(link).is_ok_and(|resolved| resolved.starts_with(root))
 }
 
 impl Runner<'_> {
@@ -146,15 +162,20 @@ impl Runner<'_> {
                 None => failure,
             }
         })?;
+
         if succeeded {
             return Ok(output);
         }
+
         let causes = errors.lines().map(str::trim).filter(|line| !line.is_empty()).take(10);
-        Err(causes.fold(SourceError::new("nixpacks cannot generate a Dockerfile"), SourceError::why).fix(OVERRIDE))
+        Err(causes.fold(SourceError::new("nixpacks cannot generate a Dockerfile"), SourceError::why).fix(OVERRIDE_HINT))
     }
 
+    /// Returns whether the program succeeded, its standard output and its standard error.
     fn execute(&self, arguments: &[&str]) -> io::Result<(bool, String, String)> {
-        let (output, errors) = (tempfile::NamedTempFile::new()?, tempfile::NamedTempFile::new()?);
+        let output = tempfile::NamedTempFile::new()?;
+        let errors = tempfile::NamedTempFile::new()?;
+
         let mut command = Command::new(self.program);
         command.args(arguments).current_dir(self.directory).env_clear().env("NO_COLOR", "1");
         command.args(self.args.iter().map(|(name, value)| format!("--env={name}={value}")));
@@ -162,8 +183,10 @@ impl Runner<'_> {
         if let Some(user) = self.user {
             command.uid(user).gid(user);
         }
+
         let mut child = command.spawn()?;
-        let deadline = Instant::now() + RUN_MAX;
+        let deadline = Instant::now() + RUN_TIMEOUT;
+
         let status = loop {
             if let Some(status) = child.try_wait()? {
                 break status;
@@ -171,19 +194,19 @@ impl Runner<'_> {
             if Instant::now() >= deadline {
                 child.kill()?;
                 child.wait()?;
-                return Err(io::Error::other(format!("it did not finish within {} s", RUN_MAX.as_secs())));
+                return Err(io::Error::other(format!("it did not finish within {} s", RUN_TIMEOUT.as_secs())));
             }
             std::thread::sleep(POLL_INTERVAL);
         };
-        let text =
-            |path: &Path| tree::read(path, OUTPUT_BYTES_MAX).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        Ok((status.success(), text(output.path())?, text(errors.path())?))
+
+        Ok((status.success(), read_output(output.path())?, read_output(errors.path())?))
     }
 }
 
 /// Reads the generated files.
-fn collect(directory: &Path) -> Result<BTreeMap<String, Vec<u8>>, SourceError> {
-    let (mut files, mut remaining) = (BTreeMap::new(), OUTPUT_BYTES_MAX);
+fn read_generated_files(directory: &Path) -> Result<BTreeMap<String, Vec<u8>>, SourceError> {
+    let mut files = BTreeMap::new();
+    let mut remaining = OUTPUT_BYTES_MAX;
     for (path, entry) in tree::list(directory, &Ignore::default(), Modes::Git)? {
         if matches!(entry, Entry::File { .. }) && Path::new(&path).starts_with(DIRECTORY) {
             let bytes = tree::read(&directory.join(&path), remaining)
@@ -192,7 +215,12 @@ fn collect(directory: &Path) -> Result<BTreeMap<String, Vec<u8>>, SourceError> {
             files.insert(path, bytes);
         }
     }
+
     Ok(files)
+}
+
+fn read_output(path: &Path) -> io::Result<String> {
+    tree::read(path, OUTPUT_BYTES_MAX).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// The program passes its variables to `docker build` as arguments. This writes them into the Dockerfile instead, except
@@ -205,7 +233,9 @@ fn with_defaults(
     if variables.is_empty() {
         return Ok(dockerfile.to_owned());
     }
-    let (mut declaration, mut defaults) = ("\nARG".to_owned(), String::new());
+
+    let mut declaration = "\nARG".to_owned();
+    let mut defaults = String::new();
     for (name, value) in variables {
         declaration.extend([" ", name.as_str()]);
         defaults.extend(["\nARG ", name.as_str()]);
@@ -219,9 +249,11 @@ fn with_defaults(
         let escaped = value.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "\\$");
         defaults.extend(["=\"", escaped.as_str(), "\""]);
     }
+
     if !dockerfile.contains(&declaration) {
         return Err(SourceError::new("this version of nixpacks is not supported").fix("install nixpacks 1.41.0"));
     }
+
     Ok(dockerfile.replacen(&declaration, &defaults, 1))
 }
 
@@ -229,16 +261,17 @@ fn with_defaults(
 mod tests {
     use super::*;
 
+    fn string_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
+
     #[test]
     fn variables_become_defaults_unless_the_build_passes_them() {
-        let map = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
-            pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
-        };
-        let variables = map(&[("A", r#"$x "y" \"#), ("B", "one\ntwo")]);
+        let variables = string_map(&[("A", r#"$x "y" \"#), ("B", "one\ntwo")]);
         let dockerfile = "FROM base\nARG A B\nENV A=$A B=$B\n";
         let expected = "FROM base\nARG A=\"\\$x \\\"y\\\" \\\\\"\nARG B\nENV A=$A B=$B\n";
-        assert_eq!(with_defaults(dockerfile, &variables, &map(&[("B", "")])).unwrap(), expected);
-        assert!(with_defaults(dockerfile, &variables, &map(&[])).unwrap_err().message.contains("`B`"));
+        assert_eq!(with_defaults(dockerfile, &variables, &string_map(&[("B", "")])).unwrap(), expected);
+        assert!(with_defaults(dockerfile, &variables, &string_map(&[])).unwrap_err().message.contains("`B`"));
     }
 
     #[test]

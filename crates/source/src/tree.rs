@@ -37,10 +37,12 @@ struct Walk<'a> {
     visited: usize,
 }
 
+/// Lists and hashes the paths below `root` that are not ignored.
+///
 /// No file is read until the whole tree is known to be within the limits.
 pub fn list(root: &Path, ignore: &Ignore, modes: Modes) -> Result<Entries, SourceError> {
     let mut walk = Walk { root, ignore, modes, entries: Entries::new(), bytes: 0, visited: 0 };
-    walk.directory("", &Matches::default(), 0)?;
+    walk.visit_directory("", &Matches::default(), 0)?;
     let mut buffer = vec![0; 64 << 10];
     for (path, entry) in &mut walk.entries {
         if let Entry::File { size, sha256, .. } = entry {
@@ -48,6 +50,7 @@ pub fn list(root: &Path, ignore: &Ignore, modes: Modes) -> Result<Entries, Sourc
             *sha256 = hashed.map_err(|error| unreadable(path, &error))?;
         }
     }
+
     Ok(walk.entries)
 }
 
@@ -74,37 +77,41 @@ pub fn entry_of(bytes: &[u8]) -> Entry {
 }
 
 impl Walk<'_> {
-    fn directory(&mut self, directory: &str, parent: &Matches, depth: usize) -> Result<(), SourceError> {
+    fn visit_directory(&mut self, directory: &str, parent: &Matches, depth: usize) -> Result<(), SourceError> {
         if depth > DEPTH_MAX {
-            return Err(self.too_large(&format!("{DEPTH_MAX} nested directories"), directory));
+            return Err(self.limit_error(&format!("{DEPTH_MAX} nested directories"), directory));
         }
-        let failed = |error: io::Error| unreadable(if directory.is_empty() { "." } else { directory }, &error);
-        for child in fs::read_dir(self.root.join(directory)).map_err(failed)? {
-            let child = child.map_err(failed)?;
+
+        let display_path = if directory.is_empty() { "." } else { directory };
+        for child in fs::read_dir(self.root.join(directory)).map_err(|error| unreadable(display_path, &error))? {
+            let child = child.map_err(|error| unreadable(display_path, &error))?;
             self.visited += 1;
             if self.visited > VISITED_MAX {
-                return Err(self.too_large(&format!("{VISITED_MAX} examined paths"), directory));
+                return Err(self.limit_error(&format!("{VISITED_MAX} examined paths"), directory));
             }
+
             let name = child.file_name();
             let path = Path::new(directory).join(&name).to_string_lossy().into_owned();
             let matches = self.ignore.matches(&path, parent);
             let is_ignored = self.ignore.is_ignored(&matches);
-            let kind = child.file_type().map_err(failed)?;
+            let kind = child.file_type().map_err(|error| unreadable(display_path, &error))?;
             if is_ignored && !(kind.is_dir() && self.ignore.has_exception_below(&path, &matches)) {
                 continue;
             }
             if name.to_str().is_none() {
                 return Err(unreadable(&path, &io::Error::other("its name is not valid UTF-8")));
             }
+
             let metadata = child.metadata().map_err(|error| unreadable(&path, &error))?;
             let mode = match (self.modes, metadata.permissions().mode()) {
                 (Modes::OnDisk, mode) => mode & 0o777,
                 (Modes::Git, mode) if mode & 0o100 != 0 => 0o755,
                 (Modes::Git, _) => 0o644,
             };
+
             let entry = if kind.is_dir() {
                 let before = self.entries.len();
-                self.directory(&path, &matches, depth + 1)?;
+                self.visit_directory(&path, &matches, depth + 1)?;
                 // An ignored directory remains as the parent of the paths that an exception includes.
                 if is_ignored && self.entries.len() == before {
                     continue;
@@ -122,18 +129,21 @@ impl Walk<'_> {
                 // Sockets, pipes and devices have no content.
                 continue;
             };
+
             if self.bytes > BYTES_MAX {
-                return Err(self.too_large(&format!("{} GiB", BYTES_MAX >> 30), &path));
+                return Err(self.limit_error(&format!("{} GiB", BYTES_MAX >> 30), &path));
             }
             if self.entries.len() >= ENTRIES_MAX {
-                return Err(self.too_large(&format!("{ENTRIES_MAX} files"), &path));
+                return Err(self.limit_error(&format!("{ENTRIES_MAX} files"), &path));
             }
+
             self.entries.insert(path, entry);
         }
+
         Ok(())
     }
 
-    fn too_large(&self, limit: &str, path: &str) -> SourceError {
+    fn limit_error(&self, limit: &str, path: &str) -> SourceError {
         SourceError::new(format!("the build context exceeds the limit of {limit}"))
             .why(format!("it was reached at {path}, after {} paths", self.visited))
             .fix("list dependencies, build output and data in .dockerignore, such as node_modules or target")

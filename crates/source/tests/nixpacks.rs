@@ -45,6 +45,7 @@ fn each_language_is_detected_and_generates_the_same_context_twice() {
         (&[cargo, ("src/main.rs", "fn main() {}\n")], "cargo build"),
         (&[("index.html", "")], "nginx"),
     ];
+
     for (files, command) in projects {
         let directory = project(files);
         let directory = directory.path();
@@ -79,6 +80,7 @@ fn a_project_without_a_plan_is_refused_with_the_cause() {
 fn a_node_application_builds_and_runs_on_a_local_base_image() {
     const BASE: &str = "orca-test/nixpacks-base:1";
     const IMAGE: &str = "orca-test/nixpacks-app:1";
+
     // A generated Dockerfile starts the application with bash, and writes to /root.
     let dockerfile = "FROM orca-test/node:1\nCOPY bash /bin/bash\nRUN chmod +x /bin/bash && mkdir -p /root\n";
     let base = project(&[("Dockerfile", dockerfile), ("bash", "#!/bin/sh\nexec /bin/sh \"$@\"\n")]);
@@ -88,10 +90,12 @@ fn a_node_application_builds_and_runs_on_a_local_base_image() {
         "buildImage = '{BASE}'\nvariables = {{ PRICE = '$5 \"net\"' }}\n[phases.setup]\nnixPkgs = []\nnixOverlays = []\n\
          [phases.install]\ncmds = ['node --check index.js', 'test ! -e .env -a ! -e .orca-build']\n"
     );
+
     let source = project(&[PACKAGE, SCRIPT, ("nixpacks.toml", &plan), (".env", "A=1")]);
     let build = BuildSpec { args: [("GREETING".to_owned(), "hello".to_owned())].into(), ..BuildSpec::default() };
     let context = read_at(source.path(), &build, None).unwrap();
     let copy = project(&[]);
+
     for (path, entry) in &context.manifest.entries {
         if let Entry::Directory { .. } = entry {
             fs::create_dir(copy.path().join(path)).unwrap();
@@ -99,6 +103,7 @@ fn a_node_application_builds_and_runs_on_a_local_base_image() {
             io::copy(&mut context.open(path).unwrap(), &mut fs::File::create(copy.path().join(path)).unwrap()).unwrap();
         }
     }
+
     let file = context.manifest.dockerfile.as_str();
     docker(&["build", "--network=none", "--build-arg=GREETING=hello", "-t", IMAGE, "-f", file, "."], copy.path());
     let printed = docker(&["run", "--rm", "--network=none", IMAGE], copy.path());

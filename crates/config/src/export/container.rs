@@ -29,65 +29,72 @@ pub(super) fn write(table: &mut Section, options: &ContainerOptions) {
         devices,
         sysctls,
     } = options;
-    table.optional("entrypoint", entrypoint.clone());
-    table.optional("user", user.as_deref());
-    table.optional("working_dir", working_dir.as_deref());
-    table.optional("hostname", hostname.as_deref());
-    table.optional("stop_signal", stop_signal.as_deref());
-    table.unless("read_only", *read_only, false);
+
+    table.set_optional("entrypoint", entrypoint.clone());
+    table.set_optional("user", user.as_deref());
+    table.set_optional("working_dir", working_dir.as_deref());
+    table.set_optional("hostname", hostname.as_deref());
+    table.set_optional("stop_signal", stop_signal.as_deref());
+    table.set_unless_default("read_only", *read_only, false);
+
     let mounts = tmpfs.iter().map(|(path, options)| match options.is_empty() {
         true => path.clone(),
         false => format!("{path}:{options}"),
     });
-    table.strings("tmpfs", mounts);
-    table.optional("shm_size", shm_size.map(size));
-    table.strings("shared_paths", shared_paths);
-    table.strings("ephemeral_paths", ephemeral_paths);
-    table.strings("create_paths", create_paths);
+    table.set_strings("tmpfs", mounts);
+    table.set_optional("shm_size", shm_size.map(size));
+    table.set_strings("shared_paths", shared_paths);
+    table.set_strings("ephemeral_paths", ephemeral_paths);
+    table.set_strings("create_paths", create_paths);
+
     let mut limits = Section::default();
     for (name, limit) in ulimits {
-        ulimit(&mut limits, name, *limit);
+        write_ulimit(&mut limits, name, *limit);
     }
-    table.inline("ulimits", limits);
-    table.strings("cap_add", cap_add);
-    table.strings("cap_drop", cap_drop);
-    table.inline("extra_hosts", Section::of_entries(extra_hosts));
-    table.table("labels", Section::of_entries(labels));
+
+    table.set_inline("ulimits", limits);
+
+    table.set_strings("cap_add", cap_add);
+    table.set_strings("cap_drop", cap_drop);
+    table.set_inline("extra_hosts", Section::from_entries(extra_hosts));
+    table.add_table("labels", Section::from_entries(labels));
+
     let policy = match pull_policy {
         PullPolicy::Missing => None,
         PullPolicy::Always => Some("always"),
         PullPolicy::Never => Some("never"),
     };
-    table.optional("pull_policy", policy);
-    table.inline("log", log_limits(*log));
-    table.optional("docker_socket", docker_socket.as_deref());
-    table.strings("devices", devices);
-    table.inline("sysctls", Section::of_entries(sysctls));
-    table.tables("file", files.iter().map(file));
+    table.set_optional("pull_policy", policy);
+    table.set_inline("log", log_limits_table(*log));
+    table.set_optional("docker_socket", docker_socket.as_deref());
+    table.set_strings("devices", devices);
+    table.set_inline("sysctls", Section::from_entries(sysctls));
+    table.add_tables("file", files.iter().map(file_table));
 }
 
-fn ulimit(limits: &mut Section, name: &str, Ulimit { soft, hard }: Ulimit) {
+fn write_ulimit(limits: &mut Section, name: &str, Ulimit { soft, hard }: Ulimit) {
     if soft == hard {
         return limits.set(name, integer(soft));
     }
     let mut both = Section::default();
     both.set("soft", integer(soft));
     both.set("hard", integer(hard));
-    limits.inline(name, both);
+    limits.set_inline(name, both);
 }
 
-fn log_limits(LogLimits { max_size, max_files }: LogLimits) -> Section {
-    let (mut table, defaults) = (Section::default(), LogLimits::default());
-    table.unless("max_size", size(max_size), size(defaults.max_size));
-    table.unless("max_files", max_files, defaults.max_files);
+fn log_limits_table(LogLimits { max_size, max_files }: LogLimits) -> Section {
+    let defaults = LogLimits::default();
+    let mut table = Section::default();
+    table.set_unless_default("max_size", size(max_size), size(defaults.max_size));
+    table.set_unless_default("max_files", max_files, defaults.max_files);
     table
 }
 
-fn file(File { path, content, mode, owner }: &File) -> Section {
+fn file_table(File { path, content, mode, owner }: &File) -> Section {
     let mut table = Section::default();
     table.set("path", path.as_str());
-    table.optional("mode", (*mode != File::MODE).then(|| format!("{mode:04o}")));
-    table.unless("owner", owner.to_string(), Owner::default().to_string());
+    table.set_optional("mode", (*mode != File::MODE).then(|| format!("{mode:04o}")));
+    table.set_unless_default("owner", owner.to_string(), Owner::default().to_string());
     table.set("content", content.as_str());
     table
 }

@@ -33,45 +33,52 @@ pub(super) fn write(table: &mut Section, service: &Label, edge: &Edge, port_limi
         error_pages,
         port_routes,
     } = edge;
+
     match tls {
         Tls::Auto => {}
         Tls::Off => table.set("tls", "off"),
         Tls::Own { certificate, key } => {
-            let mut own = Section::default();
-            own.set("cert", certificate.to_string());
-            own.set("key", key.to_string());
-            table.inline("tls", own);
+            let mut custom = Section::default();
+            custom.set("cert", certificate.to_string());
+            custom.set("key", key.to_string());
+            table.set_inline("tls", custom);
         }
     }
-    table.optional("hsts", hsts.map(max_age));
-    table.unless("protocol", protocol.name(), Protocol::default().name());
-    table.list("redirects", redirects.iter().map(redirect));
-    table.optional("strip_prefix", strip_prefix.as_deref());
-    table.unless("rewrite_location", *rewrite_location, false);
-    table.list("port_routes", port_routes.iter().map(port_route));
+
+    table.set_optional("hsts", hsts.map(format_hsts_duration));
+    table.set_unless_default("protocol", protocol.name(), Protocol::default().name());
+    table.set_list("redirects", redirects.iter().map(redirect));
+    table.set_optional("strip_prefix", strip_prefix.as_deref());
+    table.set_unless_default("rewrite_location", *rewrite_location, false);
+    table.set_list("port_routes", port_routes.iter().map(port_route));
+
     let mut pages = Section::default();
     for key in error_pages.keys() {
         pages.set(key, page_file(service, key));
     }
-    table.inline("error_pages", pages);
-    table.inline("forward_auth", forward_auth.as_deref().map(authorization).unwrap_or_default());
-    table.unless("compress", *compress, false);
-    table.strings("basic_auth", basic_auth);
-    table.unless("allow_preflight", *allow_preflight, false);
-    table.strings("allow", allow);
-    table.strings("deny", deny);
-    table.optional("max_body", max_body.map(size));
+
+    table.set_inline("error_pages", pages);
+
+    table.set_inline("forward_auth", forward_auth.as_deref().map(forward_auth_table).unwrap_or_default());
+    table.set_unless_default("compress", *compress, false);
+    table.set_strings("basic_auth", basic_auth);
+    table.set_unless_default("allow_preflight", *allow_preflight, false);
+    table.set_strings("allow", allow);
+    table.set_strings("deny", deny);
+    table.set_optional("max_body", max_body.map(size));
+
     let affinity = match sticky {
         Sticky::Off => None,
         Sticky::Cookie => Some("cookie"),
         Sticky::SourceIp => Some("source-ip"),
     };
-    table.optional("sticky", affinity);
-    table.inline("rate_limit", limits(*rate_limit, port_limits));
+    table.set_optional("sticky", affinity);
+    table.set_inline("rate_limit", rate_limit_table(*rate_limit, port_limits));
+
     let mut headers = Section::default();
-    headers.inline("request", header_rules(request));
-    headers.inline("response", header_rules(response));
-    table.table("headers", headers);
+    headers.set_inline("request", header_rules(request));
+    headers.set_inline("response", header_rules(response));
+    table.add_table("headers", headers);
 }
 
 /// The name of an error page's file. The key is a validated status code or `maintenance`.
@@ -79,9 +86,9 @@ pub(super) fn page_file(service: &Label, key: &str) -> String {
     format!("{service}.{key}.html")
 }
 
-fn max_age(span: Duration) -> String {
+fn format_hsts_duration(duration: Duration) -> String {
     const YEAR_HOURS: u64 = 365 * 24;
-    match span.as_secs() / 3_600 {
+    match duration.as_secs() / 3_600 {
         hours if hours > 0 && hours.is_multiple_of(YEAR_HOURS) => format!("{}y", hours / YEAR_HOURS),
         hours if hours.is_multiple_of(24) => format!("{}d", hours / 24),
         hours => format!("{hours}h"),
@@ -95,44 +102,44 @@ fn redirect(Redirect { from, to, status }: &Redirect) -> Value {
         RedirectFrom::Prefix(path) => table.set("from", prefix(path)),
     }
     table.set("to", to.as_str());
-    table.unless("status", u32::from(*status), u32::from(Redirect::STATUS));
+    table.set_unless_default("status", u32::from(*status), u32::from(Redirect::STATUS));
     table.into_value()
 }
 
 fn port_route(PortRoute { domain, path, port, protocol }: &PortRoute) -> Value {
     let mut table = Section::default();
-    table.optional("domain", domain.as_deref());
+    table.set_optional("domain", domain.as_deref());
     table.set("path", prefix(path));
     table.set("port", u32::from(*port));
-    table.unless("protocol", protocol.name(), Protocol::default().name());
+    table.set_unless_default("protocol", protocol.name(), Protocol::default().name());
     table.into_value()
 }
 
-fn authorization(ForwardAuth { project, service, path, copy_headers }: &ForwardAuth) -> Section {
+fn forward_auth_table(ForwardAuth { project, service, path, copy_headers }: &ForwardAuth) -> Section {
     let mut table = Section::default();
     let project = project.as_ref().map(|project| format!("{project}/")).unwrap_or_default();
     table.set("service", format!("{project}{service}"));
-    table.unless("path", path.as_str(), "/");
-    table.strings("copy_headers", copy_headers);
+    table.set_unless_default("path", path.as_str(), "/");
+    table.set_strings("copy_headers", copy_headers);
     table
 }
 
-fn limits(requests: Option<RateLimit>, ports: PortLimits) -> Section {
+fn rate_limit_table(requests: Option<RateLimit>, ports: PortLimits) -> Section {
     let mut table = Section::default();
     if let Some(RateLimit { requests_per_second, burst }) = requests {
         table.set("requests_per_second", requests_per_second);
-        table.unless("burst", burst, requests_per_second);
+        table.set_unless_default("burst", burst, requests_per_second);
     }
     let PortLimits { packets_per_second, connections_per_second } = ports;
-    table.optional("packets_per_second", packets_per_second);
-    table.optional("connections_per_second", connections_per_second);
+    table.set_optional("packets_per_second", packets_per_second);
+    table.set_optional("connections_per_second", connections_per_second);
     table
 }
 
 fn header_rules(HeaderRules { remove, set, add }: &HeaderRules) -> Section {
     let mut table = Section::default();
-    table.strings("remove", remove);
-    table.inline("set", Section::of_entries(set));
-    table.inline("add", Section::of_entries(add));
+    table.set_strings("remove", remove);
+    table.set_inline("set", Section::from_entries(set));
+    table.set_inline("add", Section::from_entries(add));
     table
 }

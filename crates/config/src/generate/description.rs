@@ -7,6 +7,7 @@ use super::number::number;
 use super::schedule::ScheduleParts;
 use super::{TemplateEditor, quoted, schedule, templates};
 
+/// The kind of a service, which selects its template.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Postgres,
@@ -33,11 +34,12 @@ pub struct Address {
     pub url: &'static str,
 }
 
+/// One service of the description, with the attributes that apply to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
+pub struct DescribedService {
     pub kind: Kind,
     /// The name used in the description, such as `api`.
-    called: Option<String>,
+    given_name: Option<String>,
     image: Option<String>,
     pub domain: Option<String>,
     pub path: Option<String>,
@@ -46,7 +48,7 @@ pub struct Part {
     memory: Option<String>,
     /// A requested volume, with its size as written, if any.
     volume: Option<Option<String>>,
-    when: ScheduleParts,
+    schedule_parts: ScheduleParts,
     strategy: Option<&'static str>,
     health: Option<String>,
 }
@@ -91,7 +93,7 @@ const KINDS: &[(Kind, &[&str])] = &[
 ];
 
 /// Words that add nothing to the preceding service, as in "postgres database" or "web app".
-const GENERIC: &[&str] = &[
+const GENERIC_NOUNS: &[&str] = &[
     "app",
     "application",
     "site",
@@ -113,13 +115,13 @@ const GENERIC: &[&str] = &[
 ];
 
 /// Words that negate the next item.
-const NOT: &[&str] = &["no", "without", "ohne", "kein", "keine", "sans"];
+const NEGATIONS: &[&str] = &["no", "without", "ohne", "kein", "keine", "sans"];
 /// Words that may occur between a negation and its item.
-const ANY: &[&str] = &["a", "an", "any", "the", "persistent", "eine", "einen", "une", "un"];
+const NEGATION_FILLERS: &[&str] = &["a", "an", "any", "the", "persistent", "eine", "einen", "une", "un"];
 /// Words that introduce another service.
-const APART: &[&str] = &["and", "plus", "also", "behind", "und", "et"];
+const SEPARATORS: &[&str] = &["and", "plus", "also", "behind", "und", "et"];
 /// Words that may occur between "health" and its path.
-const OF_HEALTH: &[&str] = &["check", "checks", "endpoint", "path", "probe", "at", "on", "is"];
+const HEALTH_FILLERS: &[&str] = &["check", "checks", "endpoint", "path", "probe", "at", "on", "is"];
 
 /// Words that change nothing.
 const FILLERS: &[&str] = &[
@@ -206,7 +208,7 @@ const FILLERS: &[&str] = &[
 ];
 
 /// Well-known applications, with their image and port.
-const PROGRAMS: &[(&str, &str, u16)] = &[
+const KNOWN_APPLICATIONS: &[(&str, &str, u16)] = &[
     ("nginx", "nginx:1", 80),
     ("httpd", "httpd:2", 80),
     ("caddy", "caddy:2", 80),
@@ -224,7 +226,7 @@ const REPLICAS_MAX: u32 = 100;
 
 /// A sample of every word category, for tests.
 #[cfg(test)]
-pub const SOME: &[&str] = &[
+pub const SAMPLE_WORDS: &[&str] = &[
     "postgres",
     "mysql",
     "mongodb",
@@ -301,11 +303,11 @@ impl Kind {
     }
 
     /// Whether this is the user's own application, which may depend on the other services.
-    pub fn is_program(self) -> bool {
+    pub fn is_application(self) -> bool {
         matches!(self, Kind::Worker | Kind::Job | Kind::Web)
     }
 
-    fn keeps_data(self) -> bool {
+    fn is_stateful(self) -> bool {
         matches!(
             self,
             Kind::Postgres
@@ -351,11 +353,11 @@ impl Kind {
     }
 }
 
-impl Part {
-    fn new(kind: Kind, called: Option<&str>) -> Part {
-        Part {
+impl DescribedService {
+    fn new(kind: Kind, given_name: Option<&str>) -> DescribedService {
+        DescribedService {
             kind,
-            called: called.map(str::to_owned),
+            given_name: given_name.map(str::to_owned),
             image: None,
             domain: None,
             path: None,
@@ -363,65 +365,77 @@ impl Part {
             port: None,
             memory: None,
             volume: None,
-            when: ScheduleParts::default(),
+            schedule_parts: ScheduleParts::default(),
             strategy: None,
             health: None,
         }
     }
 
     pub fn name(&self) -> String {
-        self.called.clone().unwrap_or_else(|| self.kind.template_name().to_owned())
+        self.given_name.clone().unwrap_or_else(|| self.kind.template_name().to_owned())
     }
 
-    pub fn apply(&self, name: &str, text: &mut TemplateEditor, notes: &mut Vec<String>) {
+    /// Whether an image that follows in the description belongs to this service.
+    fn accepts_image(&self, is_well_known: bool) -> bool {
+        let is_user_application = self.kind.is_application() || self.kind == Kind::Static;
+        is_user_application && self.image.is_none() && !(is_well_known && self.given_name.is_some())
+    }
+
+    pub fn apply(&self, name: &str, editor: &mut TemplateEditor, notes: &mut Vec<String>) {
         match &self.image {
             Some(image) => {
-                text.set("image", &quoted(image));
+                editor.set("image", &quoted(image));
                 if self.kind == Kind::Worker {
                     // Use the image's default command.
-                    text.remove("command");
+                    editor.remove("command");
                 }
+
                 if self.kind == Kind::Web {
                     // The health path is unknown, but a connection check works for any application.
-                    text.remove("health");
-                    text.set("readiness.tcp", "true");
+                    editor.remove("health");
+                    editor.set("readiness.tcp", "true");
                     let program = image.rsplit('/').next().unwrap_or(image).split(':').next().unwrap_or_default();
-                    let known = PROGRAMS.iter().find(|(known, ..)| *known == program).map(|(.., port)| *port);
+                    let known = KNOWN_APPLICATIONS.iter().find(|(known, ..)| *known == program).map(|(.., port)| *port);
                     match known.or(self.port) {
-                        Some(port) => text.set("port", &port.to_string()),
+                        Some(port) => editor.set("port", &port.to_string()),
                         None => notes
                             .push(format!("set `port` of {name} to the port that {image} listens on; 8080 is a guess")),
                     }
                 }
             }
-            None if self.kind.is_program() || self.kind == Kind::Static => {
+            None if self.kind.is_application() || self.kind == Kind::Static => {
                 notes.push(format!("replace the `image` of {name} with your own image"));
             }
             None => {}
         }
+
         if let Some(domain) = &self.domain {
-            text.remove("routes");
-            text.set("domain", &quoted(domain));
-            text.set_public_url(&format!("https://{domain}"));
+            editor.remove("routes");
+            editor.set("domain", &quoted(domain));
+            editor.set_public_url(&format!("https://{domain}"));
         }
+
         if let Some(path) = &self.path {
-            text.set("routes", &format!("[{}]", quoted(path)));
+            editor.set("routes", &format!("[{}]", quoted(path)));
         }
         if let Some(port) = self.port {
-            text.set("port", &port.to_string());
+            editor.set("port", &port.to_string());
         }
+
         if let Some(health) = &self.health {
-            text.remove("readiness.tcp");
-            text.set("health", &quoted(health));
+            editor.remove("readiness.tcp");
+            editor.set("health", &quoted(health));
         }
+
         if let Some(memory) = &self.memory {
-            text.set_in("resources", "memory", &quoted(memory));
+            editor.set_in("resources", "memory", &quoted(memory));
         }
+
         if self.kind == Kind::Job {
-            match self.when.cron() {
-                Some(cron) => text.set("schedule", &quoted(&cron)),
+            match self.schedule_parts.cron() {
+                Some(cron) => editor.set("schedule", &quoted(&cron)),
                 None => {
-                    text.remove("schedule");
+                    editor.remove("schedule");
                     notes.push(format!(
                         "{name} runs only when started with `orca job run {name}`: to run it \
                              regularly, add a `schedule` with five fields, in UTC: minute, hour, day, \
@@ -430,28 +444,31 @@ impl Part {
                 }
             }
         }
+
         match self.strategy {
-            Some(strategy) if self.volume.is_none() => text.set_in("deploy", "strategy", &quoted(strategy)),
+            Some(strategy) if self.volume.is_none() => editor.set_in("deploy", "strategy", &quoted(strategy)),
             Some(strategy) => {
                 notes.push(format!("{name} cannot use the {strategy} strategy: only one replica can use its volume"))
             }
             None => {}
         }
+
         // A job runs one instance at a time.
         if let Some(replicas) = self.replicas.filter(|_| self.kind != Kind::Job) {
-            match self.kind.keeps_data() || self.volume.is_some() {
+            match self.kind.is_stateful() || self.volume.is_some() {
                 true if replicas > 1 => {
                     notes.push(format!("{name} has one replica, not {replicas}: two processes cannot share one volume"))
                 }
-                _ => text.set("replicas", &replicas.to_string()),
+                _ => editor.set("replicas", &replicas.to_string()),
             }
         }
+
         if let Some(size) = &self.volume {
-            if !self.kind.keeps_data() {
+            if !self.kind.is_stateful() {
                 if self.replicas != Some(0) {
-                    text.set("replicas", "1");
+                    editor.set("replicas", "1");
                 }
-                text.add_volume(&format!("{name}-data"), "/data");
+                editor.add_volume(&format!("{name}-data"), "/data");
                 notes.push(format!(
                     "the volume of {name} is mounted at /data: change `path` to the application's \
                      data directory"
@@ -468,322 +485,382 @@ impl Part {
 }
 
 /// Returns the described services and the unrecognized words.
-pub fn read(wanted: &str) -> (Vec<Part>, Vec<String>) {
-    let words = words(&wanted.to_lowercase());
-    let mut reader = Reader {
-        parts: Vec::new(),
-        before: Part::new(Kind::Web, None),
-        unknown: Vec::new(),
+pub fn read(description: &str) -> (Vec<DescribedService>, Vec<String>) {
+    let words = split_words(&description.to_lowercase());
+    let mut parser = DescriptionParser {
+        services: Vec::new(),
+        pending: DescribedService::new(Kind::Web, None),
+        unrecognized: Vec::new(),
         count: None,
         name: None,
-        is_apart: false,
+        starts_new_service: false,
     };
-    let mut at = 0;
-    let mut last_named = None;
-    while at < words.len() {
-        let word = words[at].as_str();
-        let count = reader.count;
-        if last_named == Some(at) && GENERIC.contains(&word) {
-            at += 1;
-            last_named = Some(at);
-        } else if matches!(word, "server" | "servers") && at > 0 && matches!(&*words[at - 1], "my" | "our" | "this") {
-            // Where it runs.
-            at += 1;
-        } else if NOT.contains(&word) {
-            at += 1 + unwanted(&words[at + 1..]);
-        } else if let Some((when, used)) = schedule::read(&words[at..], reader.is_about_job()) {
-            reader.plan(when, &words[at..at + used]);
-            at += used;
+
+    let mut index = 0;
+    let mut after_last_service = None;
+    while index < words.len() {
+        let word = words[index].as_str();
+        let count = parser.count;
+
+        if after_last_service == Some(index) && GENERIC_NOUNS.contains(&word) {
+            index += 1;
+            after_last_service = Some(index);
+        } else if matches!(word, "server" | "servers")
+            && index > 0
+            && matches!(&*words[index - 1], "my" | "our" | "this")
+        {
+            // "My server" is the machine to deploy on, not a service.
+            index += 1;
+        } else if NEGATIONS.contains(&word) {
+            index += 1 + negated_word_count(&words[index + 1..]);
+        } else if let Some((schedule_parts, consumed)) = schedule::read(&words[index..], parser.is_about_job()) {
+            parser.add_schedule(schedule_parts, &words[index..index + consumed]);
+            index += consumed;
             continue;
-        } else if let Some(part) = named(word).filter(|_| !is_address(word, at.checked_sub(1).map(|at| &*words[at]))) {
-            reader.begin(part);
-            at += 1;
-            last_named = Some(at);
+        } else if let Some(service) =
+            parse_service(word).filter(|_| !is_address(word, index.checked_sub(1).map(|index| &*words[index])))
+        {
+            parser.add_service(service);
+            index += 1;
+            after_last_service = Some(index);
         } else {
-            reader.is_apart = APART.contains(&word) || reader.is_apart && word != "image";
-            at += reader.read(word, words.get(at + 1).map(String::as_str), words.get(at + 2).map(String::as_str));
+            parser.starts_new_service = SEPARATORS.contains(&word) || parser.starts_new_service && word != "image";
+            index +=
+                parser.read(word, words.get(index + 1).map(String::as_str), words.get(index + 2).map(String::as_str));
         }
+
         // A number is the replica count only of the service directly after it.
-        let is_between = FILLERS.contains(&word) && !APART.contains(&word) || reader.name.is_some();
-        if count.is_some() && reader.count == count && !is_between {
-            reader.unknown.extend(reader.count.take().map(|count| count.to_string()));
+        let is_between = FILLERS.contains(&word) && !SEPARATORS.contains(&word) || parser.name.is_some();
+        if count.is_some() && parser.count == count && !is_between {
+            parser.unrecognized.extend(parser.count.take().map(|count| count.to_string()));
         }
     }
-    reader.finish()
+
+    parser.finish()
 }
 
 /// Splits the description into lower-case words. A cron expression is one word, and a comma becomes "and".
-fn words(wanted: &str) -> Vec<String> {
+fn split_words(description: &str) -> Vec<String> {
     const QUOTES: [char; 5] = ['"', '\'', '`', '(', ')'];
-    let written: Vec<&str> = wanted.split_whitespace().collect();
+
+    let tokens: Vec<&str> = description.split_whitespace().collect();
     let mut words: Vec<String> = Vec::new();
-    let mut at = 0;
-    while at < written.len() {
-        let fields = written[at..written.len().min(at + 5)].join(" ");
+    let mut index = 0;
+    while index < tokens.len() {
+        let fields = tokens[index..tokens.len().min(index + 5)].join(" ");
         let fields = fields.trim_matches(|c: char| QUOTES.contains(&c) || matches!(c, ',' | '.'));
         if schedule::is_cron(fields) {
             words.push(fields.to_owned());
-            at += 5;
+            index += 5;
             continue;
         }
-        let parts = written[at].split(|c: char| QUOTES.contains(&c) || matches!(c, ',' | ';'));
-        let parts = parts.map(|word| word.trim_end_matches(['.', '!', '?', ':'])).filter(|word| !word.is_empty());
-        for word in parts {
-            let is_of_health = words.last().is_some_and(|last| last == "health") && OF_HEALTH.contains(&word);
-            if !is_of_health {
+
+        let pieces = tokens[index].split(|c: char| QUOTES.contains(&c) || matches!(c, ',' | ';'));
+        let pieces = pieces.map(|word| word.trim_end_matches(['.', '!', '?', ':'])).filter(|word| !word.is_empty());
+        for word in pieces {
+            let is_health_filler = words.last().is_some_and(|last| last == "health") && HEALTH_FILLERS.contains(&word);
+            if !is_health_filler {
                 words.push(word.to_owned());
             }
         }
-        if written[at].ends_with([',', ';']) {
+
+        if tokens[index].ends_with([',', ';']) {
             words.push("and".to_owned());
         }
-        at += 1;
+
+        index += 1;
     }
+
     words
 }
 
 /// The number of words that a negation covers, as in "a database or redis".
-fn unwanted(words: &[String]) -> usize {
-    let mut at = 0;
+fn negated_word_count(words: &[String]) -> usize {
+    let mut index = 0;
     loop {
-        at += words[at..].iter().take_while(|word| ANY.contains(&word.as_str())).count();
-        let Some(word) = words.get(at) else { return at };
-        at += 1;
-        if named(word).is_some() {
-            at += words[at..].iter().take_while(|word| GENERIC.contains(&word.as_str())).count();
+        index += words[index..].iter().take_while(|word| NEGATION_FILLERS.contains(&word.as_str())).count();
+        let Some(word) = words.get(index) else { return index };
+        index += 1;
+        if parse_service(word).is_some() {
+            index += words[index..].iter().take_while(|word| GENERIC_NOUNS.contains(&word.as_str())).count();
         }
-        match words.get(at).map(String::as_str) {
-            Some("or" | "nor" | "oder" | "ou") => at += 1,
-            _ => return at,
+        match words.get(index).map(String::as_str) {
+            Some("or" | "nor" | "oder" | "ou") => index += 1,
+            _ => return index,
         }
     }
 }
 
 /// `example.com/api` is a domain and a path, unless the context makes it an image. `ghcr.io/acme/api` is an image.
-fn is_address(word: &str, before: Option<&str>) -> bool {
+fn is_address(word: &str, previous: Option<&str>) -> bool {
     let Some((host, path)) = word.split_once('/') else { return false };
-    let is_placed = matches!(before, Some("on" | "at" | "under" | "domain" | "auf" | "unter" | "sur"));
-    let is_made = matches!(before, Some("image" | "of" | "from" | "using" | "run" | "deploy" | "von"));
+    let follows_location_word = matches!(previous, Some("on" | "at" | "under" | "domain" | "auf" | "unter" | "sur"));
+    let follows_image_word = matches!(previous, Some("image" | "of" | "from" | "using" | "run" | "deploy" | "von"));
     let is_host = host.contains('.') && matches!(host.parse(), Ok(Host::Exact(_)));
-    is_host && !path.contains([':', '@']) && (is_placed || !is_made && !path.contains('/'))
+    is_host && !path.contains([':', '@']) && (follows_location_word || !follows_image_word && !path.contains('/'))
 }
 
-fn named(word: &str) -> Option<Part> {
-    let kind = |word: &str| KINDS.iter().find(|(_, names)| names.contains(&word)).map(|(kind, _)| *kind);
-    if let Some((name, image, _)) = PROGRAMS.iter().find(|(name, ..)| *name == word) {
-        return Some(Part { image: Some((*image).to_owned()), ..Part::new(Kind::Web, Some(*name)) });
+fn kind_of(word: &str) -> Option<Kind> {
+    KINDS.iter().find(|(_, names)| names.contains(&word)).map(|(kind, _)| *kind)
+}
+
+/// The service that a word names: a well-known application, a kind of service or an image.
+fn parse_service(word: &str) -> Option<DescribedService> {
+    if let Some((name, image, _)) = KNOWN_APPLICATIONS.iter().find(|(name, ..)| *name == word) {
+        return Some(DescribedService {
+            image: Some((*image).to_owned()),
+            ..DescribedService::new(Kind::Web, Some(*name))
+        });
     }
-    // "2 apis".
-    let one = if kind(word).is_some() { word } else { word.strip_suffix('s').unwrap_or(word) };
-    if let Some(kind) = kind(one) {
+
+    // Accept a plural, as in "2 apis".
+    let singular = if kind_of(word).is_some() { word } else { word.strip_suffix('s').unwrap_or(word) };
+    if let Some(kind) = kind_of(singular) {
         // Some words are suitable service names, while others only give the kind.
-        let called = matches!(one, "api" | "backend" | "frontend" | "dashboard" | "blog" | "shop");
-        return Some(Part::new(kind, called.then_some(one)));
+        let is_suitable_name = matches!(singular, "api" | "backend" | "frontend" | "dashboard" | "blog" | "shop");
+        return Some(DescribedService::new(kind, is_suitable_name.then_some(singular)));
     }
-    let image = image(word)?;
+
+    let image = parse_image(word)?;
     let program = image.rsplit('/').next()?.split([':', '@']).next()?.to_owned();
-    let known = KINDS.iter().find(|(kind, names)| !kind.is_program() && names.contains(&program.as_str()));
+
+    let known = KINDS.iter().find(|(kind, names)| !kind.is_application() && names.contains(&program.as_str()));
     let kind = known.map_or(Kind::Web, |(kind, _)| *kind);
     let label: String =
         program.chars().map(|c| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' }).collect();
     let label = label.trim_matches('-').to_owned();
-    let called = (kind == Kind::Web && !label.is_empty()).then_some(label);
-    Some(Part { image: Some(image), called, ..Part::new(kind, None) })
+    let given_name = (kind == Kind::Web && !label.is_empty()).then_some(label);
+    Some(DescribedService { image: Some(image), given_name, ..DescribedService::new(kind, None) })
 }
 
 /// Recognizes an image such as `ghcr.io/acme/api:7` or `nginx:1.27`: it has a tag or a path, and is not another kind of
 /// address.
-fn image(word: &str) -> Option<String> {
-    let is_part =
-        |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '-' | '_' | '/' | ':' | '@');
+fn parse_image(word: &str) -> Option<String> {
     let (name, tag) = word.rsplit_once(':').unwrap_or((word, ""));
     let is_named = name.starts_with(|c: char| c.is_ascii_lowercase()) && name.len() > 1;
     let is_image =
         (name.contains('/') || !tag.is_empty()) && !word.contains("//") && !word.ends_with(['/', '.', '-', '_']);
     // A domain with a path or a port is not an image.
     let is_domain = !name.contains('/') && name.contains('.');
-    (is_named && is_image && !is_domain && word.chars().all(is_part)).then(|| word.to_owned())
+    (is_named && is_image && !is_domain && word.chars().all(is_image_char)).then(|| word.to_owned())
 }
 
-struct Reader {
-    parts: Vec<Part>,
+fn is_image_char(c: char) -> bool {
+    c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '-' | '_' | '/' | ':' | '@')
+}
+
+struct DescriptionParser {
+    services: Vec<DescribedService>,
     /// The attributes that precede the first service.
-    before: Part,
-    unknown: Vec<String>,
+    pending: DescribedService,
+    unrecognized: Vec<String>,
     /// A number that may be the replica count of the next service.
     count: Option<u32>,
     /// The name of the next service, as in "backup job".
     name: Option<String>,
     /// The latest words refer to a different service than the previous one.
-    is_apart: bool,
+    starts_new_service: bool,
 }
 
-impl Reader {
-    /// Whether a time would be that of a job.
+impl DescriptionParser {
+    /// Whether the current words describe a job, so that a number may be a time of day.
     fn is_about_job(&self) -> bool {
-        self.before.when.is_said() || self.parts.last().is_some_and(|part| part.kind == Kind::Job)
+        self.pending.schedule_parts.is_specified()
+            || self.services.last().is_some_and(|service| service.kind == Kind::Job)
     }
 
-    /// "A nightly job", "a job every night".
-    fn plan(&mut self, when: ScheduleParts, words: &[String]) {
-        let job = self.parts.last_mut().filter(|part| part.kind == Kind::Job);
-        if !job.unwrap_or(&mut self.before).when.add(when) {
-            self.unknown.push(words.join(" "));
+    /// Adds a schedule phrase to the last or the next job, as in "a job every night" and "a nightly job".
+    fn add_schedule(&mut self, schedule_parts: ScheduleParts, words: &[String]) {
+        let job = self.services.last_mut().filter(|service| service.kind == Kind::Job);
+        if !job.unwrap_or(&mut self.pending).schedule_parts.add(schedule_parts) {
+            self.unrecognized.push(words.join(" "));
         }
     }
 
-    fn begin(&mut self, mut part: Part) {
+    /// Adds a service, or merges it into an earlier one that the description refers to again.
+    fn add_service(&mut self, mut service: DescribedService) {
         // In "an app acme/web:2", the image belongs to the preceding application. An application with its own name,
         // such as an api, is not a well-known one.
-        let is_known = part.image.as_ref().is_some_and(|image| PROGRAMS.iter().any(|(_, known, _)| known == image));
-        let lacks_image = |last: &&mut Part| {
-            let is_own = last.kind.is_program() || last.kind == Kind::Static;
-            is_own && last.image.is_none() && !(is_known && last.called.is_some())
-        };
-        if part.kind == Kind::Web
-            && part.image.is_some()
+        let is_well_known = service
+            .image
+            .as_ref()
+            .is_some_and(|image| KNOWN_APPLICATIONS.iter().any(|(_, known_image, _)| known_image == image));
+
+        if service.kind == Kind::Web
+            && service.image.is_some()
             && self.count.is_none()
-            && !self.is_apart
-            && let Some(last) = self.parts.last_mut().filter(lacks_image)
+            && !self.starts_new_service
+            && let Some(last) = self.services.last_mut().filter(|last| last.accepts_image(is_well_known))
         {
-            last.image = part.image;
-            if last.kind == Kind::Web && last.called.is_none() {
-                last.called = part.called;
+            last.image = service.image;
+            if last.kind == Kind::Web && last.given_name.is_none() {
+                last.given_name = service.given_name;
             }
             return;
         }
-        self.is_apart = false;
+
+        self.starts_new_service = false;
         // A database that is named again is the same one.
-        let is_known = |known: &Part| known.kind == part.kind && part.kind.keeps_data();
-        if let Some(at) = self.parts.iter().position(is_known) {
-            let mut known = self.parts.remove(at);
-            known.image = part.image.or(known.image);
-            return self.parts.push(known);
+        if let Some(index) =
+            self.services.iter().position(|existing| existing.kind == service.kind && service.kind.is_stateful())
+        {
+            let mut existing = self.services.remove(index);
+            existing.image = service.image.or(existing.image);
+            return self.services.push(existing);
         }
-        part.replicas = self.count.take().filter(|count| *count <= REPLICAS_MAX);
-        if part.kind == Kind::Job {
-            part.when = std::mem::take(&mut self.before.when);
+
+        service.replicas = self.count.take().filter(|count| *count <= REPLICAS_MAX);
+        if service.kind == Kind::Job {
+            service.schedule_parts = std::mem::take(&mut self.pending.schedule_parts);
         }
-        part.called = self.name.take().or(part.called);
-        if part.kind.has_routes() {
-            part.domain = self.before.domain.take();
-            part.path = self.before.path.take();
+
+        service.given_name = self.name.take().or(service.given_name);
+        if service.kind.has_routes() {
+            service.domain = self.pending.domain.take();
+            service.path = self.pending.path.take();
         }
-        self.parts.push(part);
+
+        self.services.push(service);
     }
 
-    fn part(&mut self) -> &mut Part {
-        self.parts.last_mut().unwrap_or(&mut self.before)
+    fn current_service(&mut self) -> &mut DescribedService {
+        self.services.last_mut().unwrap_or(&mut self.pending)
     }
 
     /// Reads one word or phrase, and returns the number of words consumed.
     fn read(&mut self, word: &str, next: Option<&str>, after: Option<&str>) -> usize {
-        if let Some((amount, used)) = size(word, next) {
-            let noun = if used == 2 { after } else { next };
-            return used + self.read_size(&amount, noun);
+        if let Some((amount, consumed)) = parse_size(word, next) {
+            let noun = if consumed == 2 { after } else { next };
+            return consumed + self.read_size(&amount, noun);
         }
+
         if let Some(number) = number(word) {
             if number > REPLICAS_MAX {
-                self.unknown.push(word.to_owned());
+                self.unrecognized.push(word.to_owned());
                 return 1;
             }
+
             if let Some("replicas" | "replica" | "instances" | "copies" | "times" | "replikate") = next {
-                // "3 replicas of api", "api with 3 replicas".
+                // The count precedes its service in "3 replicas of api", and follows it in "api with 3 replicas".
                 match after {
                     Some("of" | "von" | "de") => self.count = Some(number),
-                    _ if self.parts.is_empty() => self.count = Some(number),
-                    _ => self.part().replicas = Some(number),
+                    _ if self.services.is_empty() => self.count = Some(number),
+                    _ => self.current_service().replicas = Some(number),
                 }
                 return 2;
             }
-            // "postgres 17".
-            let tag = self.parts.last().filter(|part| part.image.is_none() && part.kind.address().is_some());
-            if let Some(name) = tag.and_then(|part| part.kind.template().split_once("image = \"")?.1.split(':').next())
+
+            // A number after a database is its major version, as in "postgres 17".
+            let database =
+                self.services.last().filter(|service| service.image.is_none() && service.kind.address().is_some());
+            if let Some(name) =
+                database.and_then(|service| service.kind.template().split_once("image = \"")?.1.split(':').next())
                 && word.parse::<u32>().is_ok_and(|major| (3..100).contains(&major))
-                && next.and_then(named).is_none()
+                && next.and_then(parse_service).is_none()
             {
                 let image = format!("{name}:{word}");
-                self.part().image = Some(image);
+                self.current_service().image = Some(image);
                 return 1;
             }
+
             self.count = Some(number);
             return 1;
         }
-        let low = word.trim_start_matches("https://").trim_start_matches("http://");
+
+        let without_scheme = word.trim_start_matches("https://").trim_start_matches("http://");
         match word {
             "port" => {
                 if let Some(port) = next.and_then(|next| next.parse().ok()).filter(|port| *port > 0)
-                    && self.parts.last().is_some_and(|part| part.kind.is_program() && part.kind != Kind::Job)
+                    && self
+                        .services
+                        .last()
+                        .is_some_and(|service| service.kind.is_application() && service.kind != Kind::Job)
                 {
-                    self.part().port = Some(port);
+                    self.current_service().port = Some(port);
                     return 2;
                 }
             }
             "health" | "healthcheck" | "readiness" => {
                 if let Some(path) = next.filter(|next| next.starts_with('/') && is_path(next))
-                    && self.parts.last().is_some_and(|part| part.kind == Kind::Web)
+                    && self.services.last().is_some_and(|service| service.kind == Kind::Web)
                 {
-                    self.part().health = Some(path.to_owned());
+                    self.current_service().health = Some(path.to_owned());
                     return 2;
                 }
-                // The template has one.
-                if self.parts.last().is_some_and(|part| part.kind == Kind::Web && part.image.is_none()) {
+                // The template already has a health check.
+                if self.services.last().is_some_and(|service| service.kind == Kind::Web && service.image.is_none()) {
                     return 1;
                 }
             }
             "volume" | "volumes" | "disk" | "storage"
-                if self.parts.last().is_some_and(|part| part.kind != Kind::Wasm && part.kind != Kind::Job) =>
+                if self
+                    .services
+                    .last()
+                    .is_some_and(|service| service.kind != Kind::Wasm && service.kind != Kind::Job) =>
             {
-                self.part().volume.get_or_insert(None);
+                self.current_service().volume.get_or_insert(None);
                 return 1;
             }
             "canary" | "blue-green" | "rolling"
-                if self.parts.last().is_some_and(|part| part.kind == Kind::Web && part.volume.is_none()) =>
+                if self
+                    .services
+                    .last()
+                    .is_some_and(|service| service.kind == Kind::Web && service.volume.is_none()) =>
             {
-                self.part().strategy = ["canary", "blue-green", "rolling"].into_iter().find(|known| *known == word);
+                self.current_service().strategy =
+                    ["canary", "blue-green", "rolling"].into_iter().find(|known| *known == word);
                 return 1;
             }
             _ => {}
         }
+
         // `example.com/api` routes everything below that path.
-        let (address, path) = low.split_once('/').unwrap_or((low, ""));
+        let (address, path) = without_scheme.split_once('/').unwrap_or((without_scheme, ""));
         let path = Some(format!("/{}/*", path.trim_end_matches('*').trim_matches('/')));
         let path = path.filter(|path| path != "//*");
+
         if let Ok(Host::Exact(host)) = address.parse::<Host>()
             && path.as_ref().is_none_or(|path| is_path(path))
             && host.contains('.')
             && host.rsplit('.').next().is_some_and(|end| end.chars().all(|c| c.is_ascii_alphabetic()))
         {
             // The domain applies to the last externally reachable service.
-            let taken = self.parts.iter().any(|part| part.domain.as_ref() == Some(&host));
-            if let Some(part) = self.parts.iter_mut().rev().find(|part| part.kind.has_routes() && part.domain.is_none())
-                && !taken
+            let is_taken = self.services.iter().any(|service| service.domain.as_ref() == Some(&host));
+            if let Some(service) =
+                self.services.iter_mut().rev().find(|service| service.kind.has_routes() && service.domain.is_none())
+                && !is_taken
             {
-                part.domain = Some(host);
-                part.path = path.or(part.path.take());
+                service.domain = Some(host);
+                service.path = path.or(service.path.take());
                 return 1;
             }
-            if self.parts.is_empty() && self.before.domain.is_none() {
-                self.before.domain = Some(host);
-                self.before.path = path;
+
+            if self.services.is_empty() && self.pending.domain.is_none() {
+                self.pending.domain = Some(host);
+                self.pending.path = path;
                 return 1;
             }
         } else if word.starts_with('/')
             && is_path(word)
-            && let Some(part) = self.parts.last_mut().filter(|part| part.kind.has_routes() && part.path.is_none())
+            && let Some(service) =
+                self.services.last_mut().filter(|service| service.kind.has_routes() && service.path.is_none())
         {
-            part.path = Some(word.to_owned());
+            service.path = Some(word.to_owned());
             return 1;
         }
+
         if FILLERS.contains(&word) {
             return 1;
         }
-        let is_next = next.and_then(named).is_some_and(|part| matches!(part.kind, Kind::Job | Kind::Worker));
-        if is_next && word.len() > 1 && word.chars().all(|c| c.is_ascii_lowercase()) {
+
+        let precedes_job_or_worker =
+            next.and_then(parse_service).is_some_and(|service| matches!(service.kind, Kind::Job | Kind::Worker));
+        if precedes_job_or_worker && word.len() > 1 && word.chars().all(|c| c.is_ascii_lowercase()) {
             self.name = Some(word.to_owned());
         } else {
-            self.unknown.push(word.to_owned());
+            self.unrecognized.push(word.to_owned());
         }
+
         1
     }
 
@@ -791,64 +868,72 @@ impl Reader {
     fn read_size(&mut self, amount: &str, noun: Option<&str>) -> usize {
         match noun {
             Some("memory" | "ram" | "speicher") => {
-                match self.parts.last_mut().filter(|part| part.kind != Kind::Wasm) {
-                    Some(part) => part.memory = Some(amount.to_owned()),
-                    None => self.unknown.push(format!("{amount} memory")),
+                match self.services.last_mut().filter(|service| service.kind != Kind::Wasm) {
+                    Some(service) => service.memory = Some(amount.to_owned()),
+                    None => self.unrecognized.push(format!("{amount} memory")),
                 }
                 1
             }
             Some("volume" | "disk" | "storage" | "space" | "data")
-                if self.parts.last().is_some_and(|part| part.kind != Kind::Wasm && part.kind != Kind::Job) =>
+                if self
+                    .services
+                    .last()
+                    .is_some_and(|service| service.kind != Kind::Wasm && service.kind != Kind::Job) =>
             {
-                self.part().volume = Some(Some(amount.to_owned()));
+                self.current_service().volume = Some(Some(amount.to_owned()));
                 1
             }
             _ => {
-                self.unknown.push(amount.to_owned());
+                self.unrecognized.push(amount.to_owned());
                 0
             }
         }
     }
 
-    fn finish(mut self) -> (Vec<Part>, Vec<String>) {
+    fn finish(mut self) -> (Vec<DescribedService>, Vec<String>) {
         if let Some(count) = self.count {
-            self.unknown.push(count.to_string());
+            self.unrecognized.push(count.to_string());
         }
-        self.unknown.extend(self.before.domain.take());
-        if self.before.when.is_said() {
-            self.unknown.push("the schedule".to_owned());
+
+        self.unrecognized.extend(self.pending.domain.take());
+        if self.pending.schedule_parts.is_specified() {
+            self.unrecognized.push("the schedule".to_owned());
         }
-        // Two parts with the same route cannot be told apart.
+
+        // Two services cannot have the same route.
         let mut paths = Vec::new();
-        for part in &mut self.parts {
-            let route = (part.domain.clone(), part.path.clone());
-            if part.path.is_some() && paths.contains(&route) {
-                self.unknown.extend(part.path.take());
+        for service in &mut self.services {
+            let route = (service.domain.clone(), service.path.clone());
+            if service.path.is_some() && paths.contains(&route) {
+                self.unrecognized.extend(service.path.take());
             }
             paths.push(route);
         }
-        (self.parts, self.unknown)
+
+        (self.services, self.unrecognized)
     }
 }
 
 fn is_path(text: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '/' | '-' | '_' | '*' | '.'))
-        && text.find('*').is_none_or(|at| at == text.len() - 1 && text.ends_with("/*"))
+        && text.find('*').is_none_or(|index| index == text.len() - 1 && text.ends_with("/*"))
         && !text.contains("//")
         && !text.contains("/.")
 }
 
 /// Parses `10 GB` or `512MB`. Returns the amount in the file's notation and the number of words consumed.
-fn size(word: &str, next: Option<&str>) -> Option<(String, usize)> {
+fn parse_size(word: &str, next: Option<&str>) -> Option<(String, usize)> {
     let digits = word.find(|c: char| !c.is_ascii_digit()).unwrap_or(word.len());
     let (number, unit) = word.split_at(digits);
     let number: u64 = number.parse().ok().filter(|number| (1..100_000).contains(number))?;
-    let (unit, used) = if unit.is_empty() { (next?, 2) } else { (unit, 1) };
+    let (unit, consumed) = if unit.is_empty() { (next?, 2) } else { (unit, 1) };
+
     let unit = match unit {
         "gb" | "gib" | "gi" | "g" | "go" => "Gi",
         "mb" | "mib" | "mi" | "m" | "mo" => "Mi",
-        "tb" | "tib" => return Some((format!("{}Gi", number * 1024), used)),
+        "tb" | "tib" => return Some((format!("{}Gi", number * 1024), consumed)),
         _ => return None,
     };
-    Some((format!("{number}{unit}"), used))
+
+    Some((format!("{number}{unit}"), consumed))
 }

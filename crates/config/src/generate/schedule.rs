@@ -7,42 +7,43 @@ use orca_model::spec::check;
 
 use super::number::number;
 
-/// The default time of day.
-const AT_NIGHT: (u32, u32) = (3, 0);
+/// The default time of day, as hour and minute.
+const DEFAULT_TIME: (u32, u32) = (3, 0);
 const HOUR: u32 = 60;
 const DAY: u32 = 24 * HOUR;
 
+/// The parts of a schedule that the phrases so far have specified.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ScheduleParts {
     /// A literal cron expression.
     cron: Option<String>,
-    /// The interval in minutes, or none if it is not a whole number of minutes.
-    every: Option<u32>,
+    /// The interval in minutes, or 0 if it is not a whole number of minutes.
+    interval_minutes: Option<u32>,
     /// Hour and minute.
     time: Option<(u32, u32)>,
     /// Sunday is 0.
     weekdays: BTreeSet<u32>,
-    days: Days,
+    frequency: Frequency,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum Days {
+enum Frequency {
     #[default]
-    Unsaid,
-    Each,
-    OneOfWeek,
-    OneOfMonth,
+    Unspecified,
+    Daily,
+    Weekly,
+    Monthly,
 }
 
-const DAYS: &[(&str, Days)] = &[
-    ("nightly", Days::Each),
-    ("night", Days::Each),
-    ("daily", Days::Each),
-    ("day", Days::Each),
-    ("weekly", Days::OneOfWeek),
-    ("week", Days::OneOfWeek),
-    ("monthly", Days::OneOfMonth),
-    ("month", Days::OneOfMonth),
+const FREQUENCIES: &[(&str, Frequency)] = &[
+    ("nightly", Frequency::Daily),
+    ("night", Frequency::Daily),
+    ("daily", Frequency::Daily),
+    ("day", Frequency::Daily),
+    ("weekly", Frequency::Weekly),
+    ("week", Frequency::Weekly),
+    ("monthly", Frequency::Monthly),
+    ("month", Frequency::Monthly),
 ];
 
 const WEEKDAYS: &[&[&str]] = &[
@@ -58,32 +59,40 @@ const WEEKDAYS: &[&[&str]] = &[
 /// Parses the leading schedule phrase, and returns it with the number of words consumed. "At 2" is a time only for a
 /// job.
 pub fn read(words: &[String], is_job: bool) -> Option<(ScheduleParts, usize)> {
-    let word = |at: usize| words.get(at).map_or("", String::as_str);
-    let first = word(0);
+    let first = word_at(words, 0);
     if is_cron(first) {
         return Some((ScheduleParts { cron: Some(first.to_owned()), ..ScheduleParts::default() }, 1));
     }
-    if let Some((every, used)) = every(words) {
-        return Some((ScheduleParts { every: Some(every), ..ScheduleParts::default() }, used));
+
+    if let Some((interval_minutes, consumed)) = parse_interval(words) {
+        return Some((
+            ScheduleParts { interval_minutes: Some(interval_minutes), ..ScheduleParts::default() },
+            consumed,
+        ));
     }
-    if let Some((_, days)) = DAYS.iter().find(|(name, _)| *name == first) {
-        return Some((ScheduleParts { days: *days, ..ScheduleParts::default() }, 1));
+
+    if let Some((_, frequency)) = FREQUENCIES.iter().find(|(name, _)| *name == first) {
+        return Some((ScheduleParts { frequency: *frequency, ..ScheduleParts::default() }, 1));
     }
+
     let from = match first {
-        "weekday" | "weekdays" | "workday" | "workdays" => return Some((ScheduleParts::on(1..=5), 1)),
-        "weekend" | "weekends" => return Some((ScheduleParts::on([0, 6]), 1)),
-        _ => weekday(first),
+        "weekday" | "weekdays" | "workday" | "workdays" => return Some((ScheduleParts::on_weekdays(1..=5), 1)),
+        "weekend" | "weekends" => return Some((ScheduleParts::on_weekdays([0, 6]), 1)),
+        _ => parse_weekday(first),
     };
+
     if let Some(from) = from {
-        // "Monday to Friday".
-        let until = weekday(word(2)).filter(|_| matches!(word(1), "to" | "till" | "until" | "through" | "bis"));
-        let Some(until) = until else { return Some((ScheduleParts::on([from]), 1)) };
+        // The day may start a range, as in "Monday to Friday".
+        let until = parse_weekday(word_at(words, 2))
+            .filter(|_| matches!(word_at(words, 1), "to" | "till" | "until" | "through" | "bis"));
+        let Some(until) = until else { return Some((ScheduleParts::on_weekdays([from]), 1)) };
         let days = (until + 7 - from) % 7;
-        return Some((ScheduleParts::on((0..=days).map(|more| (from + more) % 7)), 3));
+        return Some((ScheduleParts::on_weekdays((0..=days).map(|offset| (from + offset) % 7)), 3));
     }
-    let at = usize::from(matches!(first, "at" | "um"));
-    let (time, used) = time(word(at), word(at + 1), at == 1 && is_job)?;
-    Some((ScheduleParts { time: Some(time), ..ScheduleParts::default() }, at + used))
+
+    let index = usize::from(matches!(first, "at" | "um"));
+    let (time, consumed) = parse_time(word_at(words, index), word_at(words, index + 1), index == 1 && is_job)?;
+    Some((ScheduleParts { time: Some(time), ..ScheduleParts::default() }, index + consumed))
 }
 
 /// Whether the text is a cron expression. A schedule that is always due must be written in words, because its cron form
@@ -92,125 +101,160 @@ pub fn is_cron(text: &str) -> bool {
     text.contains(' ') && text.contains('*') && check::cron(text).is_ok()
 }
 
-/// "Every 15 minutes", "hourly", "3 times a day": in minutes.
-fn every(words: &[String]) -> Option<(u32, usize)> {
-    let word = |at: usize| words.get(at).map_or("", String::as_str);
-    let unit = |word: &str| match word {
-        "minute" | "minutes" | "min" | "mins" | "minuten" => Some(1),
-        "hour" | "hours" | "stunde" | "stunden" => Some(HOUR),
-        _ => None,
-    };
-    match word(0) {
+/// Parses "every 15 minutes", "hourly" or "3 times a day". Returns the minutes and the number of words consumed.
+fn parse_interval(words: &[String]) -> Option<(u32, usize)> {
+    match word_at(words, 0) {
         "hourly" => return Some((HOUR, 1)),
         "every" | "each" | "alle" | "jede" => {}
         first => {
-            let times = if first == "twice" { Some(2) } else { number(first).filter(|_| word(1) == "times") };
-            let rest = if first == "twice" { 1 } else { 2 };
-            let each = if word(rest + 1) == "day" { Some(DAY) } else { unit(word(rest + 1)) };
-            let is_each = matches!(word(rest), "a" | "an" | "per" | "each" | "every");
-            let (each, times) = (each?, times.filter(|times| *times > 0 && is_each)?);
-            return Some((if each % times == 0 { each / times } else { 0 }, rest + 2));
+            let times = if first == "twice" { Some(2) } else { number(first).filter(|_| word_at(words, 1) == "times") };
+            let period_index = if first == "twice" { 1 } else { 2 };
+            let period_minutes = if word_at(words, period_index + 1) == "day" {
+                Some(DAY)
+            } else {
+                unit_minutes(word_at(words, period_index + 1))
+            };
+            let has_period_word = matches!(word_at(words, period_index), "a" | "an" | "per" | "each" | "every");
+            let period_minutes = period_minutes?;
+            let times = times.filter(|times| *times > 0 && has_period_word)?;
+            return Some((if period_minutes % times == 0 { period_minutes / times } else { 0 }, period_index + 2));
         }
     }
-    if let Some(minutes) = unit(word(1)) {
+
+    if let Some(minutes) = unit_minutes(word_at(words, 1)) {
         return Some((minutes, 2));
     }
-    // "15 minutes", "15min".
-    let digits = word(1).find(|c: char| !c.is_ascii_digit()).filter(|at| *at > 0);
-    if let Some((count, name)) = digits.map(|at| word(1).split_at(at)) {
-        return Some((count.parse::<u32>().ok()?.checked_mul(unit(name)?)?, 2));
+
+    // The unit is attached to the number in "15min", and separate in "15 minutes".
+    let digits = word_at(words, 1).find(|c: char| !c.is_ascii_digit()).filter(|index| *index > 0);
+    if let Some((count, name)) = digits.map(|index| word_at(words, 1).split_at(index)) {
+        return Some((count.parse::<u32>().ok()?.checked_mul(unit_minutes(name)?)?, 2));
     }
-    Some((number(word(1))?.checked_mul(unit(word(2))?)?, 3))
+
+    Some((number(word_at(words, 1))?.checked_mul(unit_minutes(word_at(words, 2))?)?, 3))
 }
 
-fn weekday(word: &str) -> Option<u32> {
-    let is_day = |names: &&[&str]| names.iter().any(|name| word == *name || word.strip_suffix('s') == Some(*name));
-    WEEKDAYS.iter().position(is_day).and_then(|day| u32::try_from(day).ok())
+/// The word at this index, or an empty string after the last word.
+fn word_at(words: &[String], index: usize) -> &str {
+    words.get(index).map_or("", String::as_str)
+}
+
+/// The length of a time unit in minutes.
+fn unit_minutes(word: &str) -> Option<u32> {
+    match word {
+        "minute" | "minutes" | "min" | "mins" | "minuten" => Some(1),
+        "hour" | "hours" | "stunde" | "stunden" => Some(HOUR),
+        _ => None,
+    }
+}
+
+fn parse_weekday(word: &str) -> Option<u32> {
+    let index = WEEKDAYS
+        .iter()
+        .position(|names| names.iter().any(|name| word == *name || word.strip_suffix('s') == Some(*name)));
+    index.and_then(|day| u32::try_from(day).ok())
 }
 
 /// Parses `2:30`, `4am`, `9 pm` or `noon`. A bare number is accepted only where a time is expected.
-fn time(word: &str, next: &str, is_time: bool) -> Option<((u32, u32), usize)> {
+fn parse_time(word: &str, next: &str, expects_time: bool) -> Option<((u32, u32), usize)> {
     match word {
         "midnight" => return Some(((0, 0), 1)),
         "noon" => return Some(((12, 0), 1)),
         _ => {}
     }
-    let half = |word: &str| match word {
+
+    let digits = word.find(|c: char| !c.is_ascii_digit() && c != ':').unwrap_or(word.len());
+    let (text, suffix) = word.split_at(digits);
+    let attached_offset = meridiem_offset(suffix);
+    if attached_offset.is_none() && !suffix.is_empty() {
+        return None;
+    }
+
+    let separate_offset = meridiem_offset(next).filter(|_| attached_offset.is_none());
+    let (hour, minute) = text.split_once(':').unwrap_or((text, "0"));
+    let hour: u32 = hour.parse().ok()?;
+    let minute: u32 = minute.parse().ok()?;
+
+    let hour = match attached_offset.or(separate_offset) {
+        Some(offset) if (1..=12).contains(&hour) => hour % 12 + offset,
+        Some(_) => return None,
+        None if expects_time || text.contains(':') || next == "uhr" => hour,
+        None => return None,
+    };
+
+    let consumed = if separate_offset.is_some() || next == "uhr" { 2 } else { 1 };
+    (hour < 24 && minute < 60).then_some(((hour, minute), consumed))
+}
+
+/// The hours that "am" or "pm" adds to a time.
+fn meridiem_offset(word: &str) -> Option<u32> {
+    match word {
         "am" | "a.m" => Some(0),
         "pm" | "p.m" => Some(12),
         _ => None,
-    };
-    let digits = word.find(|c: char| !c.is_ascii_digit() && c != ':').unwrap_or(word.len());
-    let (text, suffix) = word.split_at(digits);
-    let own = half(suffix);
-    if own.is_none() && !suffix.is_empty() {
-        return None;
     }
-    let after = half(next).filter(|_| own.is_none());
-    let (hour, minute) = text.split_once(':').unwrap_or((text, "0"));
-    let (hour, minute): (u32, u32) = (hour.parse().ok()?, minute.parse().ok()?);
-    let hour = match own.or(after) {
-        Some(half) if (1..=12).contains(&hour) => hour % 12 + half,
-        Some(_) => return None,
-        None if is_time || text.contains(':') || next == "uhr" => hour,
-        None => return None,
-    };
-    let used = if after.is_some() || next == "uhr" { 2 } else { 1 };
-    (hour < 24 && minute < 60).then_some(((hour, minute), used))
 }
 
 impl ScheduleParts {
-    fn on(weekdays: impl IntoIterator<Item = u32>) -> ScheduleParts {
+    fn on_weekdays(weekdays: impl IntoIterator<Item = u32>) -> ScheduleParts {
         ScheduleParts { weekdays: weekdays.into_iter().collect(), ..ScheduleParts::default() }
     }
 
-    pub fn is_said(&self) -> bool {
+    pub fn is_specified(&self) -> bool {
         *self != ScheduleParts::default()
     }
 
     /// Adds a phrase, and returns whether it is compatible with the earlier ones.
-    pub fn add(&mut self, more: ScheduleParts) -> bool {
-        let is_twice = more.time.is_some() && self.time.is_some()
-            || more.every.is_some() && self.every.is_some()
-            || more.cron.is_some() && self.is_said()
+    pub fn add(&mut self, phrase: ScheduleParts) -> bool {
+        let is_conflict = phrase.time.is_some() && self.time.is_some()
+            || phrase.interval_minutes.is_some() && self.interval_minutes.is_some()
+            || phrase.cron.is_some() && self.is_specified()
             || self.cron.is_some();
-        if !is_twice {
-            self.cron = more.cron;
-            self.every = more.every.or(self.every);
-            self.time = more.time.or(self.time);
-            self.weekdays.extend(more.weekdays);
-            self.days = if more.days == Days::Unsaid { self.days } else { more.days };
+
+        if !is_conflict {
+            self.cron = phrase.cron;
+            self.interval_minutes = phrase.interval_minutes.or(self.interval_minutes);
+            self.time = phrase.time.or(self.time);
+            self.weekdays.extend(phrase.weekdays);
+            self.frequency = if phrase.frequency == Frequency::Unspecified { self.frequency } else { phrase.frequency };
         }
-        !is_twice
+
+        !is_conflict
     }
 
     /// The five cron fields, if they can express the schedule.
     pub fn cron(&self) -> Option<String> {
-        if self.cron.is_some() || !self.is_said() {
+        if self.cron.is_some() || !self.is_specified() {
             return self.cron.clone();
         }
+
         let week = match self.weekdays.iter().map(ToString::to_string).collect::<Vec<_>>().join(",") {
             days if days == "1,2,3,4,5" => "1-5".to_owned(),
             days if !days.is_empty() => days,
-            _ if self.days == Days::OneOfWeek => "0".to_owned(),
+            _ if self.frequency == Frequency::Weekly => "0".to_owned(),
             _ => "*".to_owned(),
         };
-        let Some(every) = self.every else {
-            let (hour, minute) = self.time.unwrap_or(AT_NIGHT);
-            let day = if self.days == Days::OneOfMonth { "1" } else { "*" };
+
+        let Some(interval_minutes) = self.interval_minutes else {
+            let (hour, minute) = self.time.unwrap_or(DEFAULT_TIME);
+            let day = if self.frequency == Frequency::Monthly { "1" } else { "*" };
             return Some(format!("{minute} {hour} {day} * {week}"));
         };
+
         // Cron steps restart every hour and every day, so an interval that does not divide them evenly would be
         // irregular.
-        let times = match every {
+        let times = match interval_minutes {
             _ if self.time.is_some() => return None,
             1 => "* *".to_owned(),
-            2..HOUR if HOUR.is_multiple_of(every) => format!("*/{every} *"),
+            2..HOUR if HOUR.is_multiple_of(interval_minutes) => format!("*/{interval_minutes} *"),
             HOUR => "0 *".to_owned(),
             DAY => "0 0".to_owned(),
-            HOUR..DAY if every % HOUR == 0 && DAY.is_multiple_of(every) => format!("0 */{}", every / HOUR),
+            HOUR..DAY if interval_minutes % HOUR == 0 && DAY.is_multiple_of(interval_minutes) => {
+                format!("0 */{}", interval_minutes / HOUR)
+            }
             _ => return None,
         };
+
         Some(format!("{times} * * {week}"))
     }
 }
@@ -220,8 +264,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn when_a_job_runs_is_said_in_many_ways() {
-        for (said, cron) in [
+    fn schedule_phrases_become_cron_expressions() {
+        for (description, cron) in [
             ("every night at 2", Some("0 2 * * *")),
             ("at 2:30 am daily", Some("30 2 * * *")),
             ("every day at 4am", Some("0 4 * * *")),
@@ -240,17 +284,18 @@ mod tests {
             ("every 0 hours", None),
             ("every 90 minutes", None),
         ] {
-            let words: Vec<String> = said.split(' ').map(str::to_owned).collect();
-            let (mut when, mut at) = (ScheduleParts::default(), 0);
-            while at < words.len() {
-                let Some((more, used)) = read(&words[at..], true) else {
-                    at += 1;
+            let words: Vec<String> = description.split(' ').map(str::to_owned).collect();
+            let mut schedule = ScheduleParts::default();
+            let mut index = 0;
+            while index < words.len() {
+                let Some((more, consumed)) = read(&words[index..], true) else {
+                    index += 1;
                     continue;
                 };
-                assert!(when.add(more), "{said}");
-                at += used;
+                assert!(schedule.add(more), "{description}");
+                index += consumed;
             }
-            assert_eq!(when.cron().as_deref(), cron, "{said}");
+            assert_eq!(schedule.cron().as_deref(), cron, "{description}");
         }
         assert!(is_cron("*/5 * * * *") && !is_cron("a b * c d"));
     }

@@ -46,12 +46,14 @@ pub fn commands(project: &Project) -> Vec<String> {
     if !passwords.is_empty() {
         commands.push(format!("generate {}", passwords.join(" ")));
     }
+
     for (names, arguments) in WITH_OPTIONS {
         if names.iter().all(|name| others.contains(name)) {
             others.retain(|name| !names.contains(name));
             commands.push(format!("generate {arguments}"));
         }
     }
+
     commands.extend(others.iter().map(|name| format!("set {name}")));
     commands.iter().map(|command| format!("orca secrets {command} --project {}", project.name)).collect()
 }
@@ -85,7 +87,7 @@ mod tests {
     use crate::generate::templates;
     use crate::toml::{SourceFile, project};
 
-    fn commands_of(text: &str) -> Vec<String> {
+    fn commands_for(text: &str) -> Vec<String> {
         let file = SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
         commands(&project(&file, &Label::new("shop").unwrap()).unwrap())
     }
@@ -94,7 +96,7 @@ mod tests {
     fn a_secret_that_no_template_uses_is_not_generated() {
         let text = templates::POSTGRES.replace("POSTGRES_DB = \"app\"", "TOKEN = \"${secrets.API_TOKEN}\"");
         assert_eq!(
-            commands_of(&text),
+            commands_for(&text),
             ["orca secrets generate POSTGRES_PASSWORD --project shop", "orca secrets set API_TOKEN --project shop"]
         );
     }
@@ -102,7 +104,7 @@ mod tests {
     #[test]
     fn the_api_keys_of_supabase_are_generated_with_their_signing_key() {
         assert_eq!(
-            commands_of(templates::SUPABASE),
+            commands_for(templates::SUPABASE),
             [
                 "orca secrets generate SUPABASE_DB_PASSWORD SUPABASE_META_KEY SUPABASE_REALTIME_SECRET --project shop",
                 "orca secrets generate SUPABASE_JWT_SECRET --jwt SUPABASE_ANON_KEY=anon \

@@ -20,18 +20,19 @@ pub(super) fn read(root: &mut Table<'_>) -> Option<Box<Acme>> {
 }
 
 fn external_account(table: &mut Table<'_>) -> Option<ExternalAccount> {
-    let (has_id, has_key) = (table.get("eab_key_id").is_some(), table.get("eab_hmac_key").is_some());
+    let has_id = table.get("eab_key_id").is_some();
+    let has_key = table.get("eab_hmac_key").is_some();
     if !has_id && !has_key {
         return None;
     }
-    let what = "external account binding";
-    let key_id = text(table, what, "eab_key_id", "copy it from your account at the CA");
-    let hmac_key = secret(table, what, "eab_hmac_key");
+    let subject = "external account binding";
+    let key_id = required_string(table, subject, "eab_key_id", "copy it from your account at the CA");
+    let hmac_key = required_secret(table, subject, "eab_hmac_key");
     Some(ExternalAccount { key_id: key_id?, hmac_key: hmac_key? })
 }
 
 fn zone(table: &mut Table<'_>) -> Option<DnsZone> {
-    let zone = text(table, "[[acme.dns]]", "zone", "for example \"example.com\"");
+    let zone = required_string(table, "[[acme.dns]]", "zone", "for example \"example.com\"");
     let provider = provider(table);
     let servers = table.get("name_servers");
     let name_servers = servers.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned()).collect();
@@ -42,19 +43,27 @@ fn zone(table: &mut Table<'_>) -> Option<DnsZone> {
 fn provider(table: &mut Table<'_>) -> Option<DnsProvider> {
     let name = required(table, "[[acme.dns]]", "provider", "write \"cloudflare\", \"rfc2136\" or \"exec\"");
     match name.and_then(|item| item.word(&DnsProvider::NAMES)) {
-        Some("cloudflare") => Some(DnsProvider::Cloudflare { token: secret(table, "provider `cloudflare`", "token")? }),
+        Some("cloudflare") => {
+            Some(DnsProvider::Cloudflare { token: required_secret(table, "provider `cloudflare`", "token")? })
+        }
         Some("rfc2136") => {
-            let what = "provider `rfc2136`";
-            let server = text(table, what, "server", "the zone's primary server, for example \"ns1.example.com\"");
-            let key_name = text(table, what, "key_name", "the name of the TSIG key");
-            let key = secret(table, what, "key");
-            let named =
+            let subject = "provider `rfc2136`";
+            let server =
+                required_string(table, subject, "server", "the zone's primary server, for example \"ns1.example.com\"");
+            let key_name = required_string(table, subject, "key_name", "the name of the TSIG key");
+            let key = required_secret(table, subject, "key");
+
+            let algorithm_name =
                 table.get("key_algorithm").and_then(|item| item.word(&KeyAlgorithm::ALL.map(KeyAlgorithm::name)));
-            let key_algorithm = KeyAlgorithm::ALL.into_iter().find(|one| Some(one.name()) == named).unwrap_or_default();
+            let key_algorithm = KeyAlgorithm::ALL
+                .into_iter()
+                .find(|algorithm| Some(algorithm.name()) == algorithm_name)
+                .unwrap_or_default();
             Some(DnsProvider::Rfc2136 { server: server?, key_name: key_name?, key_algorithm, key: key? })
         }
         Some("exec") => {
-            let program = text(table, "provider `exec`", "program", "for example \"/usr/local/bin/dns-hook\"")?;
+            let program =
+                required_string(table, "provider `exec`", "program", "for example \"/usr/local/bin/dns-hook\"")?;
             Some(DnsProvider::Exec { program })
         }
         Some(_) | None => {
@@ -67,18 +76,19 @@ fn provider(table: &mut Table<'_>) -> Option<DnsProvider> {
     }
 }
 
-fn required<'r>(table: &mut Table<'r>, what: &str, key: &'static str, hint: &str) -> Option<Item<'r>> {
+/// Returns the value of `key`, or reports that `subject` needs it.
+fn required<'r>(table: &mut Table<'r>, subject: &str, key: &'static str, hint: &str) -> Option<Item<'r>> {
     let item = table.get(key);
     if item.is_none() {
-        table.missing(key, &format!("{what} needs `{key}`"), hint);
+        table.report_missing(key, &format!("{subject} needs `{key}`"), hint);
     }
     item
 }
 
-fn text(table: &mut Table<'_>, what: &str, key: &'static str, hint: &str) -> Option<String> {
-    required(table, what, key, hint)?.string().map(str::to_owned)
+fn required_string(table: &mut Table<'_>, subject: &str, key: &'static str, hint: &str) -> Option<String> {
+    required(table, subject, key, hint)?.string().map(str::to_owned)
 }
 
-fn secret(table: &mut Table<'_>, what: &str, key: &'static str) -> Option<Template> {
-    required(table, what, key, SECRET_HINT)?.parse(str::parse::<Template>, Some(SECRET_HINT))
+fn required_secret(table: &mut Table<'_>, subject: &str, key: &'static str) -> Option<Template> {
+    required(table, subject, key, SECRET_HINT)?.parse(str::parse::<Template>, Some(SECRET_HINT))
 }

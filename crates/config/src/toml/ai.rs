@@ -9,30 +9,34 @@ pub(super) fn read(root: &mut Table<'_>) -> Option<Ai> {
     root.table("ai", |ai| {
         let endpoint = ai.string("endpoint");
         let model = ai.string("model");
+
         let key = ai.get("key").and_then(|item| {
             let key = item.parse(str::parse::<Template>, Some(Ai::KEY_HINT))?;
             if key.as_secret().is_none() {
-                item.wrong(Ai::NO_REFERENCE, Some(Ai::KEY_HINT));
+                item.report_invalid(Ai::NO_REFERENCE, Some(Ai::KEY_HINT));
             }
             Some(key)
         });
+
         if let Some(item) = ai.get("auto_remediate")
             && item.table().is_some()
         {
             ai.table("auto_remediate", |remediate| {
                 remediate.flag("enabled");
             });
-            item.unsupported_key("`auto_remediate`", "remove it: the model has read-only access");
+            item.report_unsupported_key("`auto_remediate`", "remove it: the model has read-only access");
         }
+
         if !ai.is_present() {
             return None;
         }
         if endpoint.is_none() {
-            ai.missing("endpoint", "[ai] needs an `endpoint`", Ai::ENDPOINT_HINT);
+            ai.report_missing("endpoint", "[ai] needs an `endpoint`", Ai::ENDPOINT_HINT);
         }
         if model.is_none() {
-            ai.missing("model", "[ai] needs a `model`", Ai::MODEL_HINT);
+            ai.report_missing("model", "[ai] needs a `model`", Ai::MODEL_HINT);
         }
+
         Some(Ai { endpoint: endpoint?.to_owned(), model: model?.to_owned(), key })
     })
 }

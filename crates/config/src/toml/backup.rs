@@ -14,34 +14,43 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
     root.table("backup", |backup| {
         let repository = backup.get("repository");
         if backup.is_present() && repository.is_none() {
-            backup.missing("repository", "`[backup]` has no `repository`", REPOSITORY_HINT);
+            backup.report_missing("repository", "`[backup]` has no `repository`", REPOSITORY_HINT);
         }
+
         let repository = repository.and_then(|item| item.parse(str::parse::<Repository>, Some(REPOSITORY_HINT)));
         let [access_key, secret_key] = ["access_key", "secret_key"].map(|key| secret(backup, key));
-        let mut cron = |key| {
-            let read = |text: &str| check::cron(text.trim()).map(|()| text.trim().to_owned());
-            backup.get(key)?.parse(read, Some("for example \"0 3 * * *\": every day at 3:00 UTC"))
-        };
-        let (mut schedule, mut drill) = (cron("schedule"), cron("drill"));
+
+        let mut schedule = cron_expression(backup, "schedule");
+        let mut drill = cron_expression(backup, "drill");
         let is_scheduled = backup.get("schedule").is_some() || backup.get("drill").is_some();
         timezone::apply(backup, is_scheduled, schedule.iter_mut().chain(&mut drill));
+
         let region = backup.string("region").map(str::to_owned);
         let exclude = backup.get("exclude");
         let exclude = exclude.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned()).collect();
-        let keep = backup.table("keep", |keep| {
-            let mut count = |key| keep.count(key).unwrap_or_default();
-            RetentionPolicy {
-                last: count("last"),
-                daily: count("daily"),
-                weekly: count("weekly"),
-                monthly: count("monthly"),
-                yearly: count("yearly"),
-            }
-        });
+        let keep = backup.table("keep", retention_policy);
+
         let pause = backup.seconds("pause_secs");
         let repository = repository?;
         Some(BackupSettings { repository, region, access_key, secret_key, schedule, drill, keep, exclude, pause })
     })
+}
+
+fn retention_policy(keep: &mut Table<'_>) -> RetentionPolicy {
+    RetentionPolicy {
+        last: keep.count("last").unwrap_or_default(),
+        daily: keep.count("daily").unwrap_or_default(),
+        weekly: keep.count("weekly").unwrap_or_default(),
+        monthly: keep.count("monthly").unwrap_or_default(),
+        yearly: keep.count("yearly").unwrap_or_default(),
+    }
+}
+
+fn cron_expression(table: &mut Table<'_>, key: &'static str) -> Option<String> {
+    table.get(key)?.parse(
+        |text| check::cron(text.trim()).map(|()| text.trim().to_owned()),
+        Some("for example \"0 3 * * *\": every day at 3:00 UTC"),
+    )
 }
 
 /// Accepts only a secret reference, because all users can read these settings.
@@ -49,12 +58,13 @@ fn secret(table: &mut Table<'_>, key: &'static str) -> Option<Template> {
     let item = table.get(key)?;
     let template = item.parse(str::parse::<Template>, None)?;
     if template.as_secret().is_none() {
-        item.wrong("use a secret reference here, not the key itself", Some("write \"${secrets.BACKUP_KEY}\""));
+        item.report_invalid("use a secret reference here, not the key itself", Some("write \"${secrets.BACKUP_KEY}\""));
         return None;
     }
     Some(template)
 }
 
+/// Reads `[service.backup]`: the commands that prepare a service for a backup and check the result.
 pub(super) fn preparation(table: &mut Table<'_>) -> Option<Preparation> {
     table.table("backup", |backup| {
         if !backup.is_present() {
@@ -62,7 +72,7 @@ pub(super) fn preparation(table: &mut Table<'_>) -> Option<Preparation> {
         }
         if ["before", "check", "pause_secs"].map(|key| backup.get(key).is_none()) == [true; 3] {
             let hint = "add `before = [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]`";
-            backup.missing("before", "this backup has no `before`, `check` or `pause_secs`", hint);
+            backup.report_missing("before", "this backup has no `before`, `check` or `pause_secs`", hint);
         }
         let preparation = Preparation {
             before: arguments(backup, "before"),

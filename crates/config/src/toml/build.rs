@@ -18,8 +18,8 @@ pub(super) fn read(table: &mut Table<'_>) -> Option<Box<BuildSpec>> {
             repo: repo(build),
             dockerfile: build.string("dockerfile").map(str::to_owned),
             target: build.string("target").map(str::to_owned),
-            args: strings(build, "args", |item| item.free_text().map(str::to_owned)),
-            secrets: strings(build, "secrets", secret_name),
+            args: string_map(build, "args", |item| item.free_text().map(str::to_owned)),
+            secrets: string_map(build, "secrets", secret_name),
             timeout: build.seconds("timeout_secs").unwrap_or(BuildSpec::TIMEOUT),
         };
         build.is_present().then(|| Box::new(spec))
@@ -31,17 +31,18 @@ fn repo(build: &mut Table<'_>) -> Option<BuildRepo> {
     let Some(url) = url else {
         for (key, item) in [("branch", branch), ("credential", credential)] {
             if let Some(item) = item {
-                item.conflict(format!("`{key}` requires `repo`"), "remove it");
+                item.report_conflict(format!("`{key}` requires `repo`"), "remove it");
             }
         }
         return None;
     };
+
     let branch = branch.and_then(|item| item.parse(str::parse::<Branch>, None)).unwrap_or_default();
     let credential = credential.as_ref().and_then(secret_name);
     Some(BuildRepo { url: url.parse(str::parse::<Repo>, None)?, branch, credential })
 }
 
-fn strings(
+fn string_map(
     build: &mut Table<'_>,
     key: &'static str,
     read: impl Fn(&Item<'_>) -> Option<String>,
@@ -51,13 +52,14 @@ fn strings(
     })
 }
 
-/// The message omits the text, which may be the value of the secret.
+/// Reads a secret reference and returns the secret's name. The error message omits the text,
+/// which may be the value of the secret.
 fn secret_name(item: &Item<'_>) -> Option<String> {
     let template = item.parse(str::parse::<Template>, None)?;
     let name = template.as_secret().map(str::to_owned);
     if name.is_none() {
         let hint = "store the value with `orca secrets set NAME`, and write \"${secrets.NAME}\"";
-        item.wrong("this must be exactly one reference to a secret", Some(hint));
+        item.report_invalid("this must be exactly one reference to a secret", Some(hint));
     }
     name
 }

@@ -22,13 +22,17 @@ pub(super) enum Counterpart {
 
 impl Counterpart {
     /// The table at this key path, if it corresponds to a Compose mapping.
-    pub fn at(place: &[KeySegment]) -> Option<Counterpart> {
-        let within = match place {
+    pub fn at(key_path: &[KeySegment]) -> Option<Counterpart> {
+        let rest = match key_path {
             [] => return Some(Counterpart::File),
-            [KeySegment::Key(top), KeySegment::Index(_), within @ ..] if top == "service" || top == "job" => within,
+            [KeySegment::Key(root_key), KeySegment::Index(_), rest @ ..]
+                if root_key == "service" || root_key == "job" =>
+            {
+                rest
+            }
             _ => return None,
         };
-        match within {
+        match rest {
             [] => Some(Counterpart::Service),
             [KeySegment::Key(table)] => match table.as_ref() {
                 "build" => Some(Counterpart::Build),
@@ -52,7 +56,7 @@ impl Counterpart {
     }
 
     fn keys(self) -> impl Iterator<Item = &'static Key> {
-        let (sections, others): (&'static [Section], &'static [Key]) = match self {
+        let (sections, extra_keys): (&'static [Section], &'static [Key]) = match self {
             Counterpart::File => (&[Section::File], &[]),
             Counterpart::Service => (&[Section::Service], LEGACY_SERVICE),
             Counterpart::Build => (&[Section::Build], &[]),
@@ -62,7 +66,7 @@ impl Counterpart {
             Counterpart::Probe => (&[Section::Probe], &[]),
             Counterpart::Volume => (&[Section::Mount, Section::Volume], &[]),
         };
-        sections.iter().copied().flat_map(Section::keys).chain(others)
+        sections.iter().copied().flat_map(Section::keys).chain(extra_keys)
     }
 }
 
@@ -83,7 +87,7 @@ mod tests {
         Counterpart::Volume,
     ];
 
-    fn written(table: Counterpart, key: &str) -> String {
+    fn file_with_key(table: Counterpart, key: &str) -> String {
         let service = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n";
         match table {
             Counterpart::File => format!("{key} = {{}}\n{service}"),
@@ -99,11 +103,11 @@ mod tests {
 
     /// The error for `key` in `table` if the reader does not know that key.
     fn rejection(table: Counterpart, key: &str) -> Option<Problem> {
-        let file = SourceFile { name: "service.toml".to_owned(), text: written(table, key) };
-        let at = file.text.find(&format!("{key} = {{}}")).unwrap();
+        let file = SourceFile { name: "service.toml".to_owned(), text: file_with_key(table, key) };
+        let offset = file.text.find(&format!("{key} = {{}}")).unwrap();
         let problems = project(&file, &"p".parse().unwrap()).err()?;
         problems.into_iter().find(|problem| {
-            problem.span == (at..at + key.len())
+            problem.span == (offset..offset + key.len())
                 && (problem.kind == Kind::UnknownKey || problem.message == format!("not supported yet: `{key}`"))
         })
     }
@@ -127,8 +131,8 @@ mod tests {
         for key in Counterpart::Service.keys().filter(|key| !key.ours.is_empty()) {
             // `[[service.file]]` is the key `file`, and `resources.cpu` is in the table `resources`.
             let path = key.ours.trim_start_matches("[[service.").trim_end_matches("]]");
-            let ours = path.split('.').next().unwrap();
-            assert!(rejection(Counterpart::Service, ours).is_none(), "{} refers to `{ours}`", key.name);
+            let orca_key = path.split('.').next().unwrap();
+            assert!(rejection(Counterpart::Service, orca_key).is_none(), "{} refers to `{orca_key}`", key.name);
         }
     }
 

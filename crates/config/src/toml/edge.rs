@@ -1,11 +1,12 @@
 //! Reads the proxy settings of a service into an [`Edge`].
 
 use std::collections::{BTreeMap, BTreeSet};
+
 use std::time::Duration;
 
 use ::toml::de::DeValue;
 use ipnet::IpNet;
-use orca_model::id::Label;
+use orca_model::id::{Label, LabelError};
 use orca_model::resource::Memory;
 use orca_model::spec::check::KeyPath;
 use orca_model::spec::edge::{
@@ -15,7 +16,7 @@ use orca_model::spec::template::Template;
 use orca_model::spec::{Edge, Host, PortLimits, Route, exact_path, path_prefix};
 
 use super::table::{Item, Table};
-use super::value::amount;
+use super::value::memory_size;
 
 /// The valid settings, and the key paths of their list elements. Invalid elements are omitted but still count towards
 /// positions in the file.
@@ -26,13 +27,14 @@ pub(super) struct ParsedEdge {
     pub users: Vec<KeyPath>,
     /// The limits for the ports in `expose`, and the position of the first limit.
     pub port_limits: PortLimits,
-    pub port_limit: Option<KeyPath>,
+    pub port_limit_path: Option<KeyPath>,
 }
 
 pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
-    let (redirects, redirect_places) = redirects(table).into_iter().unzip();
+    let (redirects, redirect_paths) = redirects(table).into_iter().unzip();
     let (basic_auth, users) = basic_auth(table).into_iter().unzip();
-    let (rate_limit, port_limits, port_limit) = rate_limit(table).unwrap_or_default();
+    let (rate_limit, port_limits, port_limit_path) = rate_limit(table).unwrap_or_default();
+
     let edge = Edge {
         protocol: protocol(table),
         tls: tls(table),
@@ -56,14 +58,15 @@ pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
         error_pages: table.table("error_pages", error_pages),
         port_routes: port_routes(table),
     };
-    ParsedEdge { edge, redirects: redirect_places, users, port_limits, port_limit }
+
+    ParsedEdge { edge, redirects: redirect_paths, users, port_limits, port_limit_path }
 }
 
 impl ParsedEdge {
     /// The routes that the service has because all requests for their host are redirected.
     pub fn claims(&self) -> impl Iterator<Item = (Route, KeyPath)> {
-        self.edge.redirects.iter().zip(&self.redirects).filter_map(|(redirect, place)| match &redirect.from {
-            RedirectFrom::Host(name) => Some((Route::everything_of(name), place.key("from"))),
+        self.edge.redirects.iter().zip(&self.redirects).filter_map(|(redirect, key_path)| match &redirect.from {
+            RedirectFrom::Host(name) => Some((Route::everything_of(name), key_path.key("from"))),
             RedirectFrom::Path(_) | RedirectFrom::Prefix(_) => None,
         })
     }
@@ -74,7 +77,7 @@ fn protocol(table: &mut Table<'_>) -> Protocol {
     match item.value.as_str() {
         // Common names for this protocol, also used by other proxies.
         Some(other @ ("grpc" | "h2" | "http2")) => {
-            item.wrong(
+            item.report_invalid(
                 format!("`{other}` is not one of \"http1\", \"h2c\", \"https\""),
                 Some("write \"h2c\": HTTP/2 without TLS"),
             );
@@ -91,25 +94,28 @@ fn protocol(table: &mut Table<'_>) -> Protocol {
 fn tls(table: &mut Table<'_>) -> Tls {
     let Some(item) = table.get("tls") else { return Tls::Auto };
     if item.value.is_table() {
-        return table.table("tls", |own| {
-            let mut template = |key: &'static str, example: &str| {
-                let item = own.get(key);
-                if item.is_none() {
-                    let message = format!("a custom certificate needs `{key}`");
-                    own.missing(key, &message, &format!("add `{key} = \"{example}\"`"));
-                }
-                item?.parse(str::parse, None)
-            };
-            let certificate = template("cert", "${secrets.CERT}");
-            let key = template("key", "${secrets.KEY}");
+        return table.table("tls", |tls_table| {
+            let certificate = certificate_part(tls_table, "cert", "${secrets.CERT}");
+            let key = certificate_part(tls_table, "key", "${secrets.KEY}");
             // A placeholder for an invalid value, which has already been reported.
             certificate.zip(key).map_or(Tls::Auto, |(certificate, key)| Tls::Own { certificate, key })
         });
     }
+
     match choice(&item, &["auto", "off"], "auto") {
         Some("off") => Tls::Off,
         Some(_) | None => Tls::Auto,
     }
+}
+
+/// Reads `cert` or `key` of a custom certificate. Both are required.
+fn certificate_part(tls_table: &mut Table<'_>, key: &'static str, example: &str) -> Option<Template> {
+    let item = tls_table.get(key);
+    if item.is_none() {
+        let message = format!("a custom certificate needs `{key}`");
+        tls_table.report_missing(key, &message, &format!("add `{key} = \"{example}\"`"));
+    }
+    item?.parse(str::parse, None)
 }
 
 fn sticky(table: &mut Table<'_>) -> Sticky {
@@ -121,11 +127,11 @@ fn sticky(table: &mut Table<'_>) -> Sticky {
     }
 }
 
-/// Reads one of `words`, which include "off", in a place where users may write true or false.
-fn choice(item: &Item<'_>, words: &[&'static str], on: &str) -> Option<&'static str> {
+/// Reads one of `words`, which include "off". For a boolean, the hint suggests `word_for_true` or "off".
+fn choice(item: &Item<'_>, words: &[&'static str], word_for_true: &str) -> Option<&'static str> {
     if let DeValue::Boolean(flag) = item.value {
-        let word = if *flag { on } else { "off" };
-        item.mistyped(&orca_model::spec::check::one_of(words), Some(format!("write \"{word}\"")));
+        let word = if *flag { word_for_true } else { "off" };
+        item.report_wrong_type(&orca_model::spec::check::one_of(words), Some(format!("write \"{word}\"")));
         return None;
     }
     item.word(words)
@@ -142,54 +148,68 @@ fn hsts(item: &Item<'_>) -> Option<Duration> {
             (0, _) => format!("write it with a unit: \"{}y\"", seconds / YEAR),
             (_, days) => format!("write it with a unit: \"{days}d\""),
         });
-        item.mistyped("a duration such as \"1y\"", hint);
+        item.report_wrong_type("a duration such as \"1y\"", hint);
         return None;
     }
-    let parse = |text: &str| {
-        let (number, unit) = text.split_at(text.len() - text.chars().next_back().map_or(0, char::len_utf8));
-        let unit = match unit {
-            "h" => 60 * 60,
-            "d" => DAY,
-            "y" => YEAR,
-            _ => 0,
-        };
-        match number.parse::<u32>() {
-            Ok(number) if unit > 0 => Ok(Duration::from_secs(u64::from(number) * unit)),
-            _ => Err(format!("`{text}` is not a whole number of hours (h), days (d) or years (y)")),
-        }
+    item.parse(parse_hsts_duration, Some("for example \"1y\" or \"30d\""))
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("`{text}` is not a whole number of hours (h), days (d) or years (y)")]
+struct InvalidHstsDuration {
+    text: String,
+}
+
+fn parse_hsts_duration(text: &str) -> Result<Duration, InvalidHstsDuration> {
+    let (number, unit) = text.split_at(text.len() - text.chars().next_back().map_or(0, char::len_utf8));
+    let unit = match unit {
+        "h" => 60 * 60,
+        "d" => DAY,
+        "y" => YEAR,
+        _ => 0,
     };
-    item.parse(parse, Some("for example \"1y\" or \"30d\""))
+
+    match number.parse::<u32>() {
+        Ok(number) if unit > 0 => Ok(Duration::from_secs(u64::from(number) * unit)),
+        _ => Err(InvalidHstsDuration { text: text.to_owned() }),
+    }
 }
 
 fn redirects(table: &mut Table<'_>) -> Vec<(Redirect, KeyPath)> {
-    not_empty(table, "redirects", "remove it");
+    reject_empty_list(table, "redirects", "remove it");
     let redirects = table.tables("redirects", |redirect| {
         let from = match redirect.get("from") {
             Some(item) => redirect_from(&item),
             None => {
                 let hint = "add `from`: a host such as \"www.example.com\", or a path such as \"/old/*\"";
-                redirect.missing("from", "this redirect has no `from`", hint);
+                redirect.report_missing("from", "this redirect has no `from`", hint);
                 None
             }
         };
+
         let to = match redirect.get("to") {
             Some(item) => item.string(),
             None => {
                 let hint = "add `to`: a URL such as \"https://example.com\", or a path such as \"/new/*\"";
-                redirect.missing("to", "this redirect has no `to`", hint);
+                redirect.report_missing("to", "this redirect has no `to`", hint);
                 None
             }
         };
+
         let status = redirect.count("status").map(|status| u16::try_from(status).unwrap_or(u16::MAX));
-        let (from, to) = (from?, to?);
+        let from = from?;
+        let to = to?;
+
         // Other proxies use this notation, which is equivalent to a URL without a path.
         let to = match (&from, to.strip_suffix("/*")) {
             (RedirectFrom::Host(_), Some(url)) if url.matches('/').count() == 2 => url,
             _ => to,
         };
-        let redirect_place = redirect.place.clone();
-        Some((Redirect { from, to: to.to_owned(), status: status.unwrap_or(Redirect::STATUS) }, redirect_place))
+
+        let redirect_path = redirect.key_path.clone();
+        Some((Redirect { from, to: to.to_owned(), status: status.unwrap_or(Redirect::STATUS) }, redirect_path))
     });
+
     redirects.into_iter().flatten().collect()
 }
 
@@ -202,16 +222,21 @@ fn redirect_from(item: &Item<'_>) -> Option<RedirectFrom> {
             false => item.parse(exact_path, hint).map(RedirectFrom::Path),
         };
     }
-    let only_the_name = text.split_once("://").map_or(text, |(_, rest)| rest);
-    let only_the_name = only_the_name.split(['/', ':']).next().unwrap_or_default();
-    let hint = match only_the_name != text && only_the_name.parse::<Host>().is_ok() {
-        true => format!("write only the host, \"{only_the_name}\", or only the path"),
+
+    let host_name = text.split_once("://").map_or(text, |(_, rest)| rest);
+    let host_name = host_name.split(['/', ':']).next().unwrap_or_default();
+    let hint = match host_name != text && host_name.parse::<Host>().is_ok() {
+        true => format!("write only the host, \"{host_name}\", or only the path"),
         false => "for example \"www.example.com\" or \"/old/*\"".to_owned(),
     };
+
     match item.parse(str::parse::<Host>, Some(&hint))? {
         Host::Exact(name) => Some(RedirectFrom::Host(name)),
         Host::Wildcard(_) | Host::Any => {
-            item.wrong("a redirect can have only one source host", Some("write a redirect for each host, without `*`"));
+            item.report_invalid(
+                "a redirect can have only one source host",
+                Some("write a redirect for each host, without `*`"),
+            );
             None
         }
     }
@@ -222,118 +247,142 @@ fn header_rules(rules: &mut Table<'_>) -> HeaderRules {
     let names = rules.get("remove");
     for (item, name) in names.iter().flat_map(Item::strings) {
         if !remove.insert(name.to_ascii_lowercase()) {
-            item.wrong(format!("`{name}` is given twice"), Some("remove it here"));
+            item.report_invalid(format!("`{name}` is given twice"), Some("remove it here"));
         }
     }
-    let mut values = |key| {
-        rules.table(key, |fields| {
-            let mut values = BTreeMap::new();
-            for (name, item) in fields.entries() {
-                let Some(value) = item.free_text() else { continue };
-                if values.insert(name.to_ascii_lowercase(), value.to_owned()).is_some() {
-                    item.wrong(
-                        format!("`{name}` is given twice: header names are case-insensitive"),
-                        Some("remove it here"),
-                    );
-                }
+    HeaderRules { set: header_values(rules, "set"), add: header_values(rules, "add"), remove }
+}
+
+/// Reads a table of header values, with the names in lower case.
+fn header_values(rules: &mut Table<'_>, key: &'static str) -> BTreeMap<String, String> {
+    rules.table(key, |fields| {
+        let mut values = BTreeMap::new();
+        for (name, item) in fields.entries() {
+            let Some(value) = item.free_text() else { continue };
+            if values.insert(name.to_ascii_lowercase(), value.to_owned()).is_some() {
+                item.report_invalid(
+                    format!("`{name}` is given twice: header names are case-insensitive"),
+                    Some("remove it here"),
+                );
             }
-            values
-        })
-    };
-    HeaderRules { set: values("set"), add: values("add"), remove }
+        }
+        values
+    })
 }
 
 fn basic_auth(table: &mut Table<'_>) -> Vec<(Template, KeyPath)> {
     // An empty list would allow all clients.
-    not_empty(table, "basic_auth", "remove it to allow all clients");
+    reject_empty_list(table, "basic_auth", "remove it to allow all clients");
     let users = table.get("basic_auth");
     let users = users.iter().flat_map(Item::strings);
-    users.filter_map(|(item, _)| Some((item.parse(str::parse, None)?, item.place))).collect()
+    users.filter_map(|(item, _)| Some((item.parse(str::parse, None)?, item.key_path))).collect()
 }
 
 fn forward_auth(table: &mut Table<'_>) -> Option<ForwardAuth> {
     let service = table.get("service");
     if service.is_none() && table.is_present() {
-        table.missing("service", "`forward_auth` has no `service`", "add the service that checks the login");
+        table.report_missing("service", "`forward_auth` has no `service`", "add the service that checks the login");
     }
+
     let path = table.string("path").unwrap_or("/").to_owned();
     let names = table.get("copy_headers");
     let copy_headers = names.iter().flat_map(Item::strings).map(|(_, name)| name.to_ascii_lowercase()).collect();
-    let parse = |text: &str| match text.split_once('/') {
-        Some((project, name)) => Label::new(project).and_then(|project| Ok((Some(project), Label::new(name)?))),
-        None => Label::new(text).map(|name| (None, name)),
-    };
-    let (project, service) = service?.parse(parse, Some("write a service, as \"auth\" or \"project/auth\""))?;
+    let (project, service) =
+        service?.parse(parse_service_reference, Some("write a service, as \"auth\" or \"project/auth\""))?;
     Some(ForwardAuth { project, service, path, copy_headers })
 }
 
+/// Parses `service` or `project/service`.
+fn parse_service_reference(text: &str) -> Result<(Option<Label>, Label), LabelError> {
+    match text.split_once('/') {
+        Some((project, name)) => Label::new(project).and_then(|project| Ok((Some(project), Label::new(name)?))),
+        None => Label::new(text).map(|name| (None, name)),
+    }
+}
+
 fn error_pages(table: &mut Table<'_>) -> BTreeMap<String, String> {
-    table.entries().into_iter().filter_map(|(key, item)| Some((key.to_owned(), item.text_of_file()?))).collect()
+    table.entries().into_iter().filter_map(|(key, item)| Some((key.to_owned(), item.file_contents()?))).collect()
 }
 
 /// Returns no routes if one is invalid, so that later errors are not reported at the position of another route.
 fn port_routes(table: &mut Table<'_>) -> Vec<PortRoute> {
-    not_empty(table, "port_routes", "remove it");
+    reject_empty_list(table, "port_routes", "remove it");
     table.tables("port_routes", port_route).into_iter().collect::<Option<_>>().unwrap_or_default()
 }
 
 fn port_route(table: &mut Table<'_>) -> Option<PortRoute> {
-    let (domain, path, port) = (table.get("domain"), table.get("path"), table.get("port"));
+    let domain = table.get("domain");
+    let path = table.get("path");
+    let port = table.get("port");
     let protocol = protocol(table);
+
     if domain.is_none() && path.is_none() {
-        table.missing("path", "this route has neither `path` nor `domain`", "for example `path = \"/ws/*\"`");
+        table.report_missing("path", "this route has neither `path` nor `domain`", "for example `path = \"/ws/*\"`");
         return None;
     }
+
     let Some(port) = port else {
-        table.missing("port", "this route has no `port`", "add the port of the container");
+        table.report_missing("port", "this route has no `port`", "add the port of the container");
         return None;
     };
+
     let number = port.count()?;
     let Ok(number) = u16::try_from(number) else {
-        port.wrong(format!("{number} is out of range: 1 to 65535"), None);
+        port.report_invalid(format!("{number} is out of range: 1 to 65535"), None);
         return None;
     };
-    let exact = |text: &str| match text.parse::<Host>() {
-        Ok(Host::Exact(name)) => Ok(name),
-        Ok(Host::Wildcard(_) | Host::Any) => Err("this domain cannot contain `*`".to_owned()),
-        Err(error) => Err(error.to_string()),
-    };
+
     let domain = match domain {
-        Some(item) => Some(item.parse(exact, Some("for example \"admin.example.com\""))?),
+        Some(item) => Some(exact_domain(&item)?),
         None => None,
     };
+
     let path = match path {
         Some(item) => item.parse(path_prefix, Some("for example \"/ws/*\""))?,
         None => "/".to_owned(),
     };
+
     Some(PortRoute { domain, path, port: number, protocol })
 }
 
+/// Reads a domain without wildcards.
+fn exact_domain(item: &Item<'_>) -> Option<String> {
+    let hint = Some("for example \"admin.example.com\"");
+    match item.parse(str::parse::<Host>, hint)? {
+        Host::Exact(name) => Some(name),
+        Host::Wildcard(_) | Host::Any => {
+            item.report_invalid("this domain cannot contain `*`", hint);
+            None
+        }
+    }
+}
+
 pub(super) fn networks(table: &mut Table<'_>, key: &'static str) -> BTreeSet<IpNet> {
-    not_empty(table, key, "remove it: it would have no effect");
+    reject_empty_list(table, key, "remove it: it would have no effect");
     let mut networks = BTreeSet::new();
     for (item, text) in table.get(key).iter().flat_map(Item::strings) {
         let network = text.parse::<IpNet>().or_else(|_| text.parse().map(|address: std::net::IpAddr| address.into()));
         match network {
-            Err(_) => item.wrong(
+            Err(_) => item.report_invalid(
                 format!("`{text}` is not a network or an address"),
                 Some("for example \"10.0.0.0/8\", \"203.0.113.7\" or \"2001:db8::/32\""),
             ),
             Ok(network) if !networks.insert(network) => {
-                item.wrong(format!("`{text}` is given twice"), Some("remove it here"));
+                item.report_invalid(format!("`{text}` is given twice"), Some("remove it here"));
             }
             Ok(_) => {}
         }
     }
+
     networks
 }
 
-/// An empty list means the same as no list, and its author may have meant the opposite.
-fn not_empty(table: &mut Table<'_>, key: &'static str, hint: &str) {
+/// Reports an empty list. It would mean the same as no list, and its author may have meant the opposite.
+fn reject_empty_list(table: &mut Table<'_>, key: &'static str, hint: &str) {
     if let Some(item) = table.get(key)
         && item.value.as_array().is_some_and(|array| array.is_empty())
     {
-        item.wrong("the list is empty", Some(hint));
+        item.report_invalid("the list is empty", Some(hint));
     }
 }
 
@@ -343,10 +392,10 @@ fn max_body(item: &Item<'_>) -> Option<Memory> {
     {
         // nginx users probably mean megabytes by a small number, and bytes by a large one.
         let mebibytes = if bytes < 1024 { bytes } else { bytes.div_ceil(1 << 20) };
-        item.mistyped("an amount of memory", Some(format!("write it with a unit: \"{mebibytes}Mi\"")));
+        item.report_wrong_type("an amount of memory", Some(format!("write it with a unit: \"{mebibytes}Mi\"")));
         return None;
     }
-    amount(item)
+    memory_size(item)
 }
 
 /// Reads the rate limits for proxied requests and for traffic to exposed ports.
@@ -354,9 +403,10 @@ fn rate_limit(table: &mut Table<'_>) -> Option<(Option<RateLimit>, PortLimits, O
     let item = table.get("rate_limit")?;
     if let Some(number) = item.value.as_integer() {
         let hint = format!("write `rate_limit = {{ requests_per_second = {number} }}`");
-        item.mistyped("a table", Some(hint));
+        item.report_wrong_type("a table", Some(hint));
         return None;
     }
+
     item.table()?;
     table.table("rate_limit", |limit| {
         let requests = limit.get("requests_per_second");
@@ -364,17 +414,20 @@ fn rate_limit(table: &mut Table<'_>) -> Option<(Option<RateLimit>, PortLimits, O
         let burst = limit.count("burst");
         let packets = limit.get("packets_per_second");
         let connections = limit.get("connections_per_second");
+
         let port_limits = PortLimits {
             packets_per_second: packets.as_ref().and_then(Item::count),
             connections_per_second: connections.as_ref().and_then(Item::count),
         };
-        let port_limit = packets.or(connections).map(|item| item.place);
-        if requests.is_none() && port_limit.is_none() {
+
+        let port_limit_path = packets.or(connections).map(|item| item.key_path);
+        if requests.is_none() && port_limit_path.is_none() {
             let hint = "add `requests_per_second = 100`; the limit applies per client address";
-            limit.missing("requests_per_second", "this limit has no `requests_per_second`", hint);
+            limit.report_missing("requests_per_second", "this limit has no `requests_per_second`", hint);
         }
-        let of_requests =
-            |requests_per_second| RateLimit { requests_per_second, burst: burst.unwrap_or(requests_per_second) };
-        Some((requests_per_second.map(of_requests), port_limits, port_limit))
+
+        let request_limit = requests_per_second
+            .map(|requests_per_second| RateLimit { requests_per_second, burst: burst.unwrap_or(requests_per_second) });
+        Some((request_limit, port_limits, port_limit_path))
     })
 }

@@ -1,6 +1,9 @@
 //! The host access that a service file requires, and the policy that allows it.
 
-use orca_model::spec::Volume;
+use std::collections::BTreeSet;
+
+use orca_model::spec::host::{Allowance, HostAccess, HostDemand, Unmountable, allowable, mountable};
+use orca_model::spec::{Service, Settings, Volume, VolumeSource};
 
 use crate::toml;
 
@@ -13,11 +16,21 @@ fn service(change: impl FnOnce(&mut Service)) -> Service {
     service
 }
 
-fn mounts(path: &str) -> Service {
+fn service_mounting(path: &str) -> Service {
     let source = VolumeSource::Host(path.to_owned());
     service(|service| {
         service.volumes.push(Volume { source, path: "/data".to_owned(), subpath: None, backup: None, read_only: true })
     })
+}
+
+fn host_volume(path: &str) -> Volume {
+    Volume {
+        source: VolumeSource::Host(path.to_owned()),
+        path: path.to_owned(),
+        subpath: None,
+        backup: None,
+        read_only: true,
+    }
 }
 
 fn settings(allowed: &[&str]) -> Settings {
@@ -26,8 +39,8 @@ fn settings(allowed: &[&str]) -> Settings {
 }
 
 #[test]
-fn a_service_may_have_of_the_host_what_is_allowed_and_what_is_below_it() {
-    for (allowed, path, may) in [
+fn a_service_may_use_only_allowed_host_access_and_paths_below_allowed_ones() {
+    for (allowed, path, is_allowed) in [
         ("/srv", "/srv", true),
         ("/srv", "/srv/data", true),
         ("/srv/data", "/srv", false),
@@ -38,10 +51,11 @@ fn a_service_may_have_of_the_host_what_is_allowed_and_what_is_below_it() {
         ("srv", "/srv", false),
         ("network", "/network", false),
     ] {
-        let service = mounts(path);
+        let service = service_mounting(path);
         let forbidden = settings(&[allowed]).forbids(&service);
-        assert_eq!(forbidden, Vec::from_iter((!may).then_some(HostDemand::Path(path))), "{allowed} {path}");
+        assert_eq!(forbidden, Vec::from_iter((!is_allowed).then_some(HostDemand::Path(path))), "{allowed} {path}");
     }
+
     let privileged = service(|service| service.host.privileged = true);
     let both = service(|service| service.host = HostAccess { privileged: true, network: true });
     assert_eq!(settings(&["/", "network"]).forbids(&privileged), [HostDemand::Privileged]);
@@ -52,7 +66,7 @@ fn a_service_may_have_of_the_host_what_is_allowed_and_what_is_below_it() {
 }
 
 #[test]
-fn what_is_allowed_is_stored_as_the_texts_people_write_in_the_order_of_texts() {
+fn allowances_are_stored_as_sorted_strings() {
     let text = r#"["","/","/srv","network","privileged"]"#;
     let allowed: BTreeSet<Allowance> = serde_json::from_str(text).unwrap();
     assert_eq!(serde_json::to_string(&allowed).unwrap(), text);
@@ -60,7 +74,7 @@ fn what_is_allowed_is_stored_as_the_texts_people_write_in_the_order_of_texts() {
 }
 
 #[test]
-fn what_would_give_the_host_away_is_never_mounted_and_some_of_etc_read_only() {
+fn sensitive_host_paths_are_never_mounted_and_parts_of_etc_only_read_only() {
     use Unmountable::{Opens, Whole, Writable};
     for (path, read_only, expected) in [
         ("/srv/media", false, Ok(())),
@@ -81,6 +95,7 @@ fn what_would_give_the_host_away_is_never_mounted_and_some_of_etc_read_only() {
     ] {
         assert_eq!(mountable(path, read_only), expected, "{path} {read_only}");
     }
+
     for (path, expected) in [
         ("/srv", Ok(())),
         ("/etc", Ok(())),
@@ -96,27 +111,15 @@ fn what_would_give_the_host_away_is_never_mounted_and_some_of_etc_read_only() {
 }
 
 #[test]
-fn other_settings_take_away_what_was_allowed_and_is_not_any_more() {
+fn new_settings_revoke_the_access_that_they_no_longer_allow() {
     let service = service(|service| {
-        let volume = |path: &str| Volume {
-            source: VolumeSource::Host(path.to_owned()),
-            path: path.to_owned(),
-            subpath: None,
-            backup: None,
-            read_only: true,
-        };
-        service.volumes = vec![volume("/srv/a"), volume("/srv/b"), volume("/opt")];
+        service.volumes = vec![host_volume("/srv/a"), host_volume("/srv/b"), host_volume("/opt")];
         service.host.network = true;
     });
-    let lost = settings(&["/srv", "network"]).takes_away(&settings(&["/srv/b"]), &service);
-    assert_eq!(lost.iter().map(Allowance::as_str).collect::<Vec<_>>(), ["/srv/a", "network"]);
+    let revoked = settings(&["/srv", "network"]).takes_away(&settings(&["/srv/b"]), &service);
+    assert_eq!(revoked.iter().map(Allowance::as_str).collect::<Vec<_>>(), ["/srv/a", "network"]);
     assert!(settings(&[]).takes_away(&settings(&[]), &service).is_empty());
 }
-
-use std::collections::BTreeSet;
-
-use orca_model::spec::host::{Allowance, HostAccess, HostDemand, Unmountable, allowable, mountable};
-use orca_model::spec::{Service, Settings, VolumeSource};
 
 #[test]
 fn the_socket_a_device_and_a_kernel_parameter_each_need_their_own_entry() {

@@ -11,7 +11,7 @@ use super::table::Table;
 use super::{service, timezone};
 
 /// Service keys that do not apply to a container that runs to completion.
-const NOT_OF_JOBS: [&str; 19] = [
+const SERVICE_ONLY_KEYS: [&str; 19] = [
     "aliases",
     "autoscale",
     "basic_auth",
@@ -35,32 +35,40 @@ const NOT_OF_JOBS: [&str; 19] = [
 
 pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
     let mut draft = service::read(table);
-    for key in NOT_OF_JOBS {
+    for key in SERVICE_ONLY_KEYS {
         if let Some(item) = table.get(key) {
-            item.conflict(format!("a job cannot have `{key}`"), "remove it, or define this as a `[[service]]`");
+            item.report_conflict(format!("a job cannot have `{key}`"), "remove it, or define this as a `[[service]]`");
         }
     }
+
     let mut schedule = table.get("schedule").and_then(|item| {
-        let read = |text: &str| check::cron(text.trim()).map(|()| text.trim().to_owned());
-        item.parse(read, Some("for example \"0 3 * * *\": every day at 3:00 UTC"))
+        item.parse(
+            |text| check::cron(text.trim()).map(|()| text.trim().to_owned()),
+            Some("for example \"0 3 * * *\": every day at 3:00 UTC"),
+        )
     });
+
     let is_scheduled = table.get("schedule").is_some();
     timezone::apply(table, is_scheduled, schedule.iter_mut());
+
     let retries = table.get("retries").and_then(|item| {
         let retries = item.count()?;
         if retries > Job::RETRIES_MAX {
-            item.wrong(format!("a job can be retried at most {} times", Job::RETRIES_MAX), None);
+            item.report_invalid(format!("a job can be retried at most {} times", Job::RETRIES_MAX), None);
         }
         Some(retries)
     });
+
     let service = &mut draft.service;
     service.schedules = schedule.into_iter().map(|cron| Schedule { cron }).collect();
     service.routes = BTreeSet::new();
     service.replicas = 0;
+
     service.job = Some(Job {
         retries: retries.unwrap_or_default(),
         timeout: timeout(table, Job::TIMEOUT),
         run_on_deploy: table.flag("run_on_deploy").unwrap_or_default(),
     });
+
     draft
 }

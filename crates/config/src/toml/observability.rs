@@ -6,7 +6,7 @@ use orca_model::event::EventKind;
 use orca_model::spec::notify::Email;
 use orca_model::spec::template::Template;
 use orca_model::spec::{Notify, Observability, Receiver};
-use serde::de::value::Error as Unused;
+use serde::de::value::Error as ValueError;
 use serde::de::{Deserializer, Error as _, IntoDeserializer as _, Visitor};
 use serde::{Deserialize as _, forward_to_deserialize_any};
 
@@ -15,21 +15,23 @@ use super::table::{Item, Table};
 
 pub(super) fn observability(root: &mut Table<'_>) -> Option<Observability> {
     root.table("observability", |table| {
-        let is_said = table.get("otlp_endpoint").is_some() || table.get("loki_endpoint").is_some();
-        let read = Observability {
+        let has_endpoint = table.get("otlp_endpoint").is_some() || table.get("loki_endpoint").is_some();
+        let observability = Observability {
             otlp_endpoint: table.string("otlp_endpoint").map(str::to_owned),
             loki_endpoint: table.string("loki_endpoint").map(str::to_owned),
             headers: table.table("headers", |headers| {
-                let all = headers.entries().into_iter();
-                all.filter_map(|(name, item)| Some((name.to_owned(), template(&item)?))).collect()
+                let entries = headers.entries().into_iter();
+                entries.filter_map(|(name, item)| Some((name.to_owned(), template(&item)?))).collect()
             }),
         };
-        if table.is_present() && !is_said {
+
+        if table.is_present() && !has_endpoint {
             let hint = "set `otlp_endpoint` or `loki_endpoint`; metrics need neither and are served at \
                  `/metrics` on the API";
-            table.missing("otlp_endpoint", "no log destination is configured", hint);
+            table.report_missing("otlp_endpoint", "no log destination is configured", hint);
         }
-        is_said.then_some(read)
+
+        has_endpoint.then_some(observability)
     })
 }
 
@@ -42,9 +44,10 @@ pub(super) fn notify(root: &mut Table<'_>) -> Vec<Notify> {
         let from = table.get("from");
         let username = table.get("username").and_then(|item| template(&item));
         let password = table.get("password").and_then(|item| template(&item));
+
         let to = match (webhook, email) {
             (Some(_), Some(email)) => {
-                email.conflict(
+                email.report_conflict(
                     "`webhook` and `email` cannot be in the same receiver",
                     "add another `[[notify]]` table for one of them",
                 );
@@ -54,25 +57,30 @@ pub(super) fn notify(root: &mut Table<'_>) -> Vec<Notify> {
             (None, Some(email)) => {
                 if smtp.is_none() {
                     let hint = "for example `smtp = \"smtp://mail.example.com:587\"`";
-                    table.missing("smtp", "an e-mail receiver needs a mail server", hint);
+                    table.report_missing("smtp", "an e-mail receiver needs a mail server", hint);
                 }
+
                 if from.is_none() {
                     let hint = "for example `from = \"orca@example.com\"`";
-                    table.missing("from", "an e-mail receiver needs a sender address", hint);
+                    table.report_missing("from", "an e-mail receiver needs a sender address", hint);
                 }
+
                 let to: BTreeSet<String> = match email.value.as_str() {
-                    Some(one) => [one.to_owned()].into(),
-                    None => email.strings().into_iter().map(|(_, one)| one.to_owned()).collect(),
+                    Some(address) => [address.to_owned()].into(),
+                    None => email.strings().into_iter().map(|(_, address)| address.to_owned()).collect(),
                 };
-                let (smtp, from) = (smtp?.string()?.to_owned(), from?.string()?.to_owned());
+
+                let smtp = smtp?.string()?.to_owned();
+                let from = from?.string()?.to_owned();
                 Receiver::Email(Email { to, from, smtp, username, password })
             }
             (None, None) => {
                 let hint = "set `webhook = \"https://…\"` (also for Slack), or `email`, `smtp` and `from`";
-                table.missing("webhook", "no receiver is specified", hint);
+                table.report_missing("webhook", "no receiver is specified", hint);
                 return None;
             }
         };
+
         Some(Notify { to, events: events.unwrap_or_else(|| Notify::EVENTS.into()) })
     })
     .into_iter()
@@ -85,30 +93,31 @@ fn template(item: &Item<'_>) -> Option<Template> {
 }
 
 fn events(item: &Item<'_>) -> BTreeSet<EventKind> {
-    let kind = |(item, word): (Item<'_>, &str)| {
-        // Also accept the spelling that `orca events` shows.
-        let word = word.replace('-', "_");
-        let kind = EventKind::deserialize(word.as_str().into_deserializer()).map_err(|_: Unused| ());
-        if kind.is_err() {
-            let all = words();
-            let hint = suggestion(&word, all.iter().copied()).unwrap_or_else(|| format!("one of: {}", all.join(", ")));
-            item.wrong(format!("unknown event type `{word}`"), Some(&hint));
-        }
-        kind.ok()
-    };
-    item.strings().into_iter().filter_map(kind).collect()
+    item.strings().into_iter().filter_map(|(item, word)| parse_event_kind(&item, word)).collect()
 }
 
-/// All kinds of events, as they are written.
-fn words() -> &'static [&'static str] {
+fn parse_event_kind(item: &Item<'_>, word: &str) -> Option<EventKind> {
+    // Also accept the spelling that `orca events` shows.
+    let word = word.replace('-', "_");
+    let kind = EventKind::deserialize(word.as_str().into_deserializer()).map_err(|_: ValueError| ());
+    if kind.is_err() {
+        let kinds = event_kind_names();
+        let hint = suggestion(&word, kinds.iter().copied()).unwrap_or_else(|| format!("one of: {}", kinds.join(", ")));
+        item.report_invalid(format!("unknown event type `{word}`"), Some(&hint));
+    }
+    kind.ok()
+}
+
+/// The names of all event kinds, as serde spells them.
+fn event_kind_names() -> &'static [&'static str] {
     /// A deserializer that captures an enum's variant names and produces no value.
     struct Variants<'a>(&'a mut &'static [&'static str]);
 
     impl<'de> Deserializer<'de> for Variants<'_> {
-        type Error = Unused;
+        type Error = ValueError;
 
-        fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Unused> {
-            Err(Unused::custom("the value is empty"))
+        fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ValueError> {
+            Err(ValueError::custom("the value is empty"))
         }
 
         fn deserialize_enum<V: Visitor<'de>>(
@@ -116,9 +125,9 @@ fn words() -> &'static [&'static str] {
             _: &'static str,
             variants: &'static [&'static str],
             _: V,
-        ) -> Result<V::Value, Unused> {
+        ) -> Result<V::Value, ValueError> {
             *self.0 = variants;
-            Err(Unused::custom("the value is empty"))
+            Err(ValueError::custom("the value is empty"))
         }
 
         forward_to_deserialize_any! {
@@ -127,8 +136,8 @@ fn words() -> &'static [&'static str] {
         }
     }
 
-    let mut words: &'static [&'static str] = &[];
+    let mut names: &'static [&'static str] = &[];
     // This always returns an error.
-    let _ = EventKind::deserialize(Variants(&mut words));
-    words
+    let _ = EventKind::deserialize(Variants(&mut names));
+    names
 }

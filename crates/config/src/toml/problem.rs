@@ -27,7 +27,7 @@ pub struct Problem {
 }
 
 impl fmt::Display for Problem {
-    /// On one line, as compilers do: editors and CI systems find the place.
+    /// Uses the one-line format of compilers, from which editors and CI systems extract the position.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}:{}: {}", self.file, self.line, self.column, self.message)?;
         match &self.hint {
@@ -37,7 +37,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Most columns of a source line that are shown.
+/// The maximum number of columns shown of a source line.
 const COLUMNS_MAX: usize = 120;
 /// Columns shown in front of the span when a line has to be cut.
 const COLUMNS_BEFORE: usize = 40;
@@ -48,66 +48,73 @@ const BLUE: &str = "\x1b[1;34m";
 const CYAN: &str = "\x1b[1;36m";
 const RESET: &str = "\x1b[0m";
 
-/// The problem with the line it is in, underlined. `source` is the text of the file it was found in.
+/// Formats a problem with its source line underlined. `source` is the text of the file.
 pub fn render(problem: &Problem, source: &str, color: bool) -> String {
-    let paint = |style: &'static str| if color { style } else { "" };
-    let (red, bold, blue, cyan, reset) = (paint(RED), paint(BOLD), paint(BLUE), paint(CYAN), paint(RESET));
+    let [red, bold, blue, cyan, reset] = if color { [RED, BOLD, BLUE, CYAN, RESET] } else { [""; 5] };
     let number = problem.line.to_string();
     let margin = " ".repeat(number.len());
-    let (line, below) = underlined(problem, source);
-    let Problem { file, line: at, column, message, .. } = problem;
+    let (line, markers) = underline(problem, source);
+    let Problem { file, line: line_number, column, message, .. } = problem;
 
     let mut text = String::new();
     let _ = writeln!(text, "{red}error{reset}{bold}: {message}{reset}"); // Writing to a String cannot fail.
-    let _ = writeln!(text, "{margin}{blue}-->{reset} {}:{at}:{column}", printable(file));
+    let _ = writeln!(text, "{margin}{blue}-->{reset} {}:{line_number}:{column}", printable(file));
     let _ = writeln!(text, "{margin} {blue}|{reset}");
     let _ = writeln!(text, "{blue}{number} |{reset} {line}");
-    let _ = writeln!(text, "{margin} {blue}|{reset} {red}{below}{reset}");
+    let _ = writeln!(text, "{margin} {blue}|{reset} {red}{markers}{reset}");
     if let Some(hint) = &problem.hint {
         let _ = writeln!(text, "{margin} {blue}={reset} {cyan}hint{reset}: {hint}");
     }
+
     text
 }
 
 /// The first line of the span as it can be shown on a terminal, and the marks that go below it.
-fn underlined(problem: &Problem, source: &str) -> (String, String) {
+fn underline(problem: &Problem, source: &str) -> (String, String) {
     let start = source.floor_char_boundary(problem.span.start);
-    let line_start = source[..start].rfind('\n').map_or(0, |at| at + 1);
-    let line_end = source[start..].find('\n').map_or(source.len(), |at| start + at);
+    let line_start = source[..start].rfind('\n').map_or(0, |index| index + 1);
+    let line_end = source[start..].find('\n').map_or(source.len(), |index| start + index);
     let end = source.floor_char_boundary(problem.span.end).clamp(start, line_end);
 
     let mut line = String::new();
-    let mut below = String::new();
+    let mut markers = String::new();
     let mut skipped = false;
-    let before = source[line_start..start].chars().count();
-    for (at, (offset, c)) in source[line_start..line_end].char_indices().enumerate() {
-        if before > COLUMNS_MAX - COLUMNS_BEFORE && at < before - COLUMNS_BEFORE {
+    let columns_before = source[line_start..start].chars().count();
+
+    for (index, (offset, c)) in source[line_start..line_end].char_indices().enumerate() {
+        if columns_before > COLUMNS_MAX - COLUMNS_BEFORE && index < columns_before - COLUMNS_BEFORE {
             skipped = true;
             continue;
         }
+
         if std::mem::take(&mut skipped) {
             line.push_str("...");
-            below.push_str("   ");
+            markers.push_str("   ");
         }
-        if line.len() > 4 * COLUMNS_MAX || below.len() > COLUMNS_MAX {
+
+        if line.len() > 4 * COLUMNS_MAX || markers.len() > COLUMNS_MAX {
             line.push_str("...");
             break;
         }
-        let shown = shown(c);
-        line.push(shown);
+
+        let visible = printable_char(c);
+        line.push(visible);
+
         // An empty span points at the next character.
         let mark = if (start..end.max(start + 1)).contains(&(line_start + offset)) { '^' } else { ' ' };
-        below.extend(std::iter::repeat_n(mark, shown.width().unwrap_or(1)));
+        markers.extend(std::iter::repeat_n(mark, visible.width().unwrap_or(1)));
     }
-    if !below.contains('^') {
-        // It is at the end of the line.
-        below.push('^');
+
+    if !markers.contains('^') {
+        // The span is at the end of the line.
+        markers.push('^');
     }
-    (line.trim_end().to_owned(), below.trim_end().to_owned())
+
+    (line.trim_end().to_owned(), markers.trim_end().to_owned())
 }
 
-/// A character that a terminal prints and does not obey.
-fn shown(c: char) -> char {
+/// Replaces a character that a terminal would interpret instead of printing.
+fn printable_char(c: char) -> char {
     match c {
         '\t' => ' ',
         // Direction overrides would make the displayed line differ from its content.
@@ -117,11 +124,11 @@ fn shown(c: char) -> char {
     }
 }
 
-/// Text that came from the file, fit to be part of a message.
+/// Sanitizes and truncates text from the file for use in a message.
 pub(super) fn printable(text: &str) -> String {
-    /// Most characters of a message: one line and a half of a wide terminal.
+    /// The maximum number of characters in a message, which is one and a half lines of a wide terminal.
     const LENGTH_MAX: usize = 240;
-    let mut short: String = text.chars().take(LENGTH_MAX).map(shown).collect();
+    let mut short: String = text.chars().take(LENGTH_MAX).map(printable_char).collect();
     if short.len() < text.len() && text.chars().nth(LENGTH_MAX).is_some() {
         short.push_str("...");
     }

@@ -5,7 +5,7 @@ use orca_model::spec::{Job, Release, check};
 use super::table::Table;
 use super::value::arguments;
 
-/// `[service.release]`.
+/// Reads the command in `[service.release]` and its timeout.
 pub(super) fn read(table: &mut Table<'_>) -> Option<Release> {
     table.table("release", |release| {
         if !release.is_present() {
@@ -13,7 +13,7 @@ pub(super) fn read(table: &mut Table<'_>) -> Option<Release> {
         }
         if release.get("command").is_none() {
             let hint = "add `command = [\"./migrate\"]`";
-            release.missing("command", "this release has no `command`", hint);
+            release.report_missing("command", "this release has no `command`", hint);
         }
         let command = arguments(release, "command");
         let timeout = timeout(release, Release::TIMEOUT);
@@ -21,11 +21,15 @@ pub(super) fn read(table: &mut Table<'_>) -> Option<Release> {
     })
 }
 
+/// Reads `timeout_secs`, and reports a value that is out of range.
 pub(super) fn timeout(table: &mut Table<'_>, default: std::time::Duration) -> std::time::Duration {
     let Some(item) = table.get("timeout_secs") else { return default };
     let Some(timeout) = item.seconds() else { return default };
     if timeout < check::TIMEOUT_MIN || timeout > Job::TIMEOUT_MAX {
-        item.wrong(format!("the timeout must be between 0.01 and {} seconds", Job::TIMEOUT_MAX.as_secs()), None);
+        item.report_invalid(
+            format!("the timeout must be between 0.01 and {} seconds", Job::TIMEOUT_MAX.as_secs()),
+            None,
+        );
     }
     timeout
 }

@@ -1,6 +1,7 @@
 //! Reads one `[[service]]` table into a [`Service`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use ::toml::de::DeValue;
 use orca_model::id::Label;
@@ -17,15 +18,15 @@ use orca_model::spec::{
 
 use super::budget::{ENTRY_BYTES, ROUTE_BYTES};
 use super::table::{Item, Part, Table};
-use super::value::{amount, arguments};
+use super::value::{arguments, memory_size};
 use super::{backup, build, container, depends_on, edge, release, scheduling, timezone};
 use crate::env_file;
 
 /// A service as far as it could be read.
 pub(super) struct ServiceDraft {
     pub service: Service,
-    pub name: Name,
-    pub place: KeyPath,
+    pub name: NameState,
+    pub key_path: KeyPath,
     /// The service's hosts and routes, each with the key path it came from.
     pub hosts: Vec<(Host, KeyPath)>,
     pub claims: Vec<(Route, KeyPath)>,
@@ -41,15 +42,15 @@ pub(super) struct ServiceDraft {
     pub dotted_aliases: BTreeMap<DottedAlias, KeyPath>,
 }
 
-/// Whether the name in a [`ServiceDraft`] is the one that was written.
+/// Whether the file gave a valid name. Otherwise the name in the [`ServiceDraft`] is a placeholder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Name {
-    Right,
-    Wrong,
+pub(super) enum NameState {
+    Valid,
+    Invalid,
     Absent,
 }
 
-/// A `[[service]]`. A job applies its `timezone` after it has read its `schedule`.
+/// Reads a `[[service]]` and applies its `timezone`. A job applies its `timezone` after it has read its `schedule`.
 pub(super) fn read_with_timezone(table: &mut Table<'_>) -> ServiceDraft {
     let mut draft = read(table);
     let triggers = table.get("triggers").and_then(|item| item.value.as_array());
@@ -61,48 +62,59 @@ pub(super) fn read_with_timezone(table: &mut Table<'_>) -> ServiceDraft {
 }
 
 pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
-    let (name, is_right) = name(table);
-    let (source, mut limits) = source(table, &name);
-    let mut env = env(table);
-    for (name, value) in env_files(table) {
+    let (name, name_state) = read_name(table);
+    let (source, mut limits) = read_source(table, &name);
+    let mut env = read_env(table);
+    for (name, value) in read_env_files(table) {
         env.entry(name).or_insert(value);
     }
+
     let secrets_as = match table.get("secrets_as").and_then(|item| item.word(&["env", "files"])) {
         Some("files") => SecretsAs::Files,
         Some(_) | None => SecretsAs::Env,
     };
-    let resources = resources(table);
+
+    let resources = read_resources(table);
     if let Some(memory) = resources.memory {
         limits.memory = memory;
     }
-    let (liveness, readiness) = probes(table);
-    let (volumes, places) = volumes(table).into_iter().unzip();
+
+    let (liveness, readiness) = read_probes(table);
+    let (volumes, volume_paths) = read_volumes(table).into_iter().unzip();
+
     let is_module = matches!(source, Source::Module(_));
-    let ParsedRoutes { hosts, mut claims, schedules } = requests(table, is_module);
+    let ParsedRoutes { hosts, mut claims, schedules } = read_routes(table, is_module);
     let edge = edge::read(table);
-    for (route, place) in edge.claims() {
+    for (route, key_path) in edge.claims() {
         if !claims.iter().any(|(claimed, _)| *claimed == route) {
-            claims.push((route, place));
+            claims.push((route, key_path));
         }
     }
-    let (mut expose, exposed) = expose(table);
+
+    let (mut expose, exposed) = read_expose(table);
     let (container, files) = container::read(table);
     for exposure in expose.values_mut() {
         exposure.limits = edge.port_limits;
     }
-    if let (Some(place), None) = (&edge.port_limit, table.get("expose")) {
+
+    let has_expose = table.get("expose").is_some();
+    if let Some(key_path) = &edge.port_limit_path
+        && !has_expose
+    {
         let message = "this limit applies to the ports in `expose`, but there are none";
         let hint = "remove it, or use `requests_per_second` to limit HTTP requests";
-        table.report.add(place, Part::Key, Kind::Conflict, message, Some(hint));
+        table.report.add(key_path, Part::Key, Kind::Conflict, message, Some(hint));
     }
+
     let (depends_on, conditions) = depends_on::read(table);
-    let (aliases, dotted_aliases) = aliases(table);
+    let (aliases, dotted_aliases) = read_aliases(table);
     let autoscale = scheduling::autoscale(table);
+
     let mut service = Service {
         name,
         source,
         command: arguments(table, "command"),
-        port: port(table),
+        port: read_port(table),
         replicas: scheduling::replicas(table, autoscale.as_ref()),
         autoscale: autoscale.map(Box::new),
         routes: claims.iter().map(|(route, _)| route.clone()).collect(),
@@ -124,11 +136,11 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
             auto_promote: None,
             min_healthy: None,
         },
-        placement: placement(table),
+        placement: read_placement(table),
         volumes,
         schedules,
         limits,
-        registry: registry(table),
+        registry: read_registry(table),
         host: host_access(table),
         response_timeout: table.seconds("response_timeout_secs"),
         init: table.flag("init"),
@@ -146,12 +158,14 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         backup: backup::preparation(table),
         build: build::read(table),
     };
+
     // Use the first port in the file, so that adding another later does not change the replicas' identity.
     if service.port.is_none() && !service.is_module() {
         let first = exposed.iter().find(|(port, _)| port.transport == Transport::Tcp);
         service.port = first.and_then(|(port, _)| Some(service.expose.get(port)?.to.get()));
     }
-    // The order of routes is not that of the file.
+
+    // Routes are sorted, so the first domain of the file must be recorded separately.
     let first = hosts.iter().find_map(|(host, _)| match host {
         Host::Exact(name) if !service.edge.redirects_host(name) => Some(name.clone()),
         Host::Exact(_) | Host::Wildcard(_) | Host::Any => None,
@@ -159,52 +173,57 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
     if service.probe_host() != first.as_deref() {
         service.main_domain = first;
     }
-    service.deploy = deploy(table, service.is_exclusive());
+
+    service.deploy = read_deploy(table, service.is_exclusive());
     let draft = ServiceDraft {
         service,
-        name: is_right,
-        place: table.place.clone(),
+        name: name_state,
+        key_path: table.key_path.clone(),
         hosts,
         claims,
         exposed,
-        volumes: places,
+        volumes: volume_paths,
         files,
         redirects: edge.redirects,
         users: edge.users,
         aliases,
         dotted_aliases,
     };
-    for mut fault in check::service(&draft.service) {
-        draft.find_written(&mut fault);
-        table.report.fault(&table.place, &fault);
+
+    for mut error in check::service(&draft.service) {
+        draft.locate_error(&mut error);
+        table.report.add_validation_error(&table.key_path, &error);
     }
+
     draft
 }
 
 impl ServiceDraft {
     /// Moves an error to the position of its value in the file. Only the reader knows that position: routes are
     /// products of domains and paths, a host can be under two keys, and an array may have invalid elements.
-    pub fn find_written(&self, fault: &mut ValidationError) {
-        let written = match fault.at.steps() {
+    pub fn locate_error(&self, error: &mut ValidationError) {
+        let source_path = match error.at.steps() {
             [KeySegment::Key(key), KeySegment::Key(route)] if key == "routes" => self
                 .claims
                 .iter()
                 .find(|(claimed, _)| claimed.to_string() == *route)
-                .map(|(_, written)| written.clone()),
-            [KeySegment::Key(key), KeySegment::Key(host)] if key == "domain" => {
-                self.hosts.iter().find(|(named, _)| named.to_string() == *host).map(|(_, written)| written.clone())
-            }
+                .map(|(_, source_path)| source_path.clone()),
+            [KeySegment::Key(key), KeySegment::Key(host)] if key == "domain" => self
+                .hosts
+                .iter()
+                .find(|(candidate, _)| candidate.to_string() == *host)
+                .map(|(_, source_path)| source_path.clone()),
             [KeySegment::Key(key), KeySegment::Key(alias)] if key == "aliases" => match DottedAlias::new(alias) {
                 Ok(alias) => self.dotted_aliases.get(&alias).cloned(),
                 Err(_) => Label::new(alias).ok().and_then(|alias| self.aliases.get(&alias).cloned()),
             },
             [KeySegment::Key(key), KeySegment::Key(port), rest @ ..] if key == "expose" => {
                 let rest: KeyPath = rest.iter().cloned().collect();
-                let written = self.exposed.iter().find(|(exposed, _)| exposed.to_string() == *port);
-                written.map(|(_, written)| written.within(&rest))
+                let source_path = self.exposed.iter().find(|(exposed, _)| exposed.to_string() == *port);
+                source_path.map(|(_, source_path)| source_path.within(&rest))
             }
             [KeySegment::Key(key), KeySegment::Index(index), rest @ ..] => {
-                let written = match key.as_ref() {
+                let source_path = match key.as_ref() {
                     "volume" => &self.volumes[..],
                     "file" => &self.files,
                     "redirects" => &self.redirects,
@@ -212,31 +231,39 @@ impl ServiceDraft {
                     _ => &[],
                 };
                 let rest: KeyPath = rest.iter().cloned().collect();
-                written.get(*index).map(|written| written.within(&rest))
+                source_path.get(*index).map(|source_path| source_path.within(&rest))
             }
             _ => None,
         };
-        if let Some(written) = written {
-            fault.at = written.steps()[self.place.steps().len()..].iter().cloned().collect();
+
+        if let Some(source_path) = source_path {
+            error.at = source_path.steps()[self.key_path.steps().len()..].iter().cloned().collect();
         }
     }
 }
 
-fn name(table: &mut Table<'_>) -> (Label, Name) {
-    // A placeholder for an invalid value, as in `source`.
-    let unnamed = || Label::new("service").expect("a service name is a label");
+fn read_name(table: &mut Table<'_>) -> (Label, NameState) {
     let Some(item) = table.get("name") else {
-        table.missing("name", "this service has no `name`", "add `name = \"…\"`: other services reach it by this name");
-        return (unnamed(), Name::Absent);
+        table.report_missing(
+            "name",
+            "this service has no `name`",
+            "add `name = \"…\"`: other services reach it by this name",
+        );
+        return (placeholder_name(), NameState::Absent);
     };
     match item.parse(Label::new, Some("for example \"api\": this is also the host name of the service")) {
-        Some(name) => (name, Name::Right),
-        None => (unnamed(), Name::Wrong),
+        Some(name) => (name, NameState::Valid),
+        None => (placeholder_name(), NameState::Invalid),
     }
 }
 
+/// Replaces a missing or invalid name, so that the rest of the service can still be checked.
+fn placeholder_name() -> Label {
+    Label::new("service").expect("a service name is a label")
+}
+
 /// The aliases without and with dots, each with its key path.
-fn aliases(table: &mut Table<'_>) -> (BTreeMap<Label, KeyPath>, BTreeMap<DottedAlias, KeyPath>) {
+fn read_aliases(table: &mut Table<'_>) -> (BTreeMap<Label, KeyPath>, BTreeMap<DottedAlias, KeyPath>) {
     const HINT: Option<&str> = Some("an alias has the form of a service name, or of several joined by dots");
 
     let mut plain = BTreeMap::new();
@@ -245,12 +272,12 @@ fn aliases(table: &mut Table<'_>) -> (BTreeMap<Label, KeyPath>, BTreeMap<DottedA
 
     for (item, text) in list.strings() {
         let earlier = if text.contains('.') {
-            item.parse(DottedAlias::new, HINT).and_then(|alias| dotted.insert(alias, item.place.clone()))
+            item.parse(DottedAlias::new, HINT).and_then(|alias| dotted.insert(alias, item.key_path.clone()))
         } else {
-            item.parse(Label::new, HINT).and_then(|alias| plain.insert(alias, item.place.clone()))
+            item.parse(Label::new, HINT).and_then(|alias| plain.insert(alias, item.key_path.clone()))
         };
         if earlier.is_some() {
-            item.wrong(format!("`{text}` is given twice"), Some("remove it here"));
+            item.report_invalid(format!("`{text}` is given twice"), Some("remove it here"));
         }
     }
 
@@ -258,19 +285,21 @@ fn aliases(table: &mut Table<'_>) -> (BTreeMap<Label, KeyPath>, BTreeMap<DottedA
 }
 
 /// Whether secrets are substituted in a string at this key path.
-pub(super) fn is_filled_in(place: &[KeySegment]) -> bool {
-    let keys: Vec<&str> = place
+pub(super) fn allows_secrets(key_path: &[KeySegment]) -> bool {
+    let keys: Vec<&str> = key_path
         .iter()
         .filter_map(|step| match step {
             KeySegment::Key(key) => Some(key.as_ref()),
             KeySegment::Index(_) => None,
         })
         .collect();
+
     // A job uses the same keys as a service.
     let keys = match keys.as_slice() {
         ["job", rest @ ..] => [&["service"], rest].concat(),
         keys => keys.to_vec(),
     };
+
     matches!(
         keys.as_slice(),
         ["service", "env", _]
@@ -289,28 +318,30 @@ pub(super) fn is_filled_in(place: &[KeySegment]) -> bool {
 }
 
 /// Reads the workload, which exactly one of four keys specifies.
-fn source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
-    const ONE: &str = "a service must have exactly one of `image`, `module`, `build` and `template`";
+fn read_source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
+    const EXACTLY_ONE_HINT: &str = "a service must have exactly one of `image`, `module`, `build` and `template`";
+
     let mut source = None;
     let mut limits = ModuleLimits::default();
-    let mut first = None;
+    let mut first_key = None;
     for key in ["image", "module", "build", "template"] {
         let Some(item) = table.get(key) else { continue };
-        if let Some(first) = first {
-            item.conflict(format!("`{name}` has both `{first}` and `{key}`"), ONE);
+        if let Some(first_key) = first_key {
+            item.report_conflict(format!("`{name}` has both `{first_key}` and `{key}`"), EXACTLY_ONE_HINT);
         }
-        first = first.or(Some(key));
+
+        first_key = first_key.or(Some(key));
         match key {
             "image" => source = source.or(item.string().map(|text| Source::Image(text.to_owned()))),
             "module" => {
-                let (path, read) = module(table, &item);
-                limits = read;
+                let (path, module_limits) = read_module(table, &item);
+                limits = module_limits;
                 source = source.or(path.map(|path| Source::Module(Module { path, digest: None })));
             }
             "build" => source = source.or_else(|| Some(Source::Image(UNBUILT.to_owned()))),
             _ => {
                 if item.string().is_some() {
-                    item.unsupported(
+                    item.report_unsupported(
                         "`template`",
                         "specify the `image` and its settings; `orca init` prints complete files",
                     );
@@ -318,42 +349,48 @@ fn source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
             }
         }
     }
-    if first.is_none() {
-        table.missing(
+
+    if first_key.is_none() {
+        table.report_missing(
             "image",
             &format!("`{name}` has no image or module"),
             "add `image = \"…\"`, `build = \".\"` or `module = \"./….wasm\"`",
         );
     }
+
     // A placeholder for an invalid value. It never leaves this module, because the error has been reported.
-    let unknown = || match first {
+    let source = source.unwrap_or_else(|| match first_key {
         Some("module") => Source::Module(Module { path: "unknown.wasm".to_owned(), digest: None }),
         Some(_) | None => Source::Image("unknown".to_owned()),
-    };
-    (source.unwrap_or_else(unknown), limits)
+    });
+
+    (source, limits)
 }
 
-/// `module = "./api.wasm"`, or a table with the path and limits.
-fn module(table: &mut Table<'_>, item: &Item<'_>) -> (Option<String>, ModuleLimits) {
+/// Reads `module = "./api.wasm"`, or a table with the path and limits.
+fn read_module(table: &mut Table<'_>, item: &Item<'_>) -> (Option<String>, ModuleLimits) {
     let defaults = ModuleLimits::default();
     if !item.value.is_table() {
         return (module_path(item), defaults);
     }
+
     table.table("module", |module| {
         let path = match module.get("path") {
             Some(item) => module_path(&item),
             None => {
-                module.missing("path", "this module has no `path`", "add `path = \"./….wasm\"`");
+                module.report_missing("path", "this module has no `path`", "add `path = \"./….wasm\"`");
                 None
             }
         };
+
         let limits = ModuleLimits {
             memory: defaults.memory,
             timeout: module.seconds("timeout_secs").unwrap_or(defaults.timeout),
             concurrency: module.count("max_concurrent").unwrap_or(defaults.concurrency),
-            outbound: strings(module, "outbound").into_iter().collect(),
+            outbound: read_strings(module, "outbound").into_iter().collect(),
             host: host_limits(module),
         };
+
         (path, limits)
     })
 }
@@ -361,77 +398,85 @@ fn module(table: &mut Table<'_>, item: &Item<'_>) -> (Option<String>, ModuleLimi
 fn host_limits(module: &mut Table<'_>) -> HostLimits {
     let defaults = HostLimits::DEFAULT;
     let resources = module.count("max_resources").unwrap_or(defaults.resources);
-    let mut size = |key| module.get(key).and_then(|item| head_size(&item));
     HostLimits {
         resources,
-        call_size: size("max_call_size").unwrap_or(defaults.call_size),
-        header_size: size("max_header_size").unwrap_or(defaults.header_size),
-        random_size: size("max_random_size").unwrap_or(defaults.random_size),
+        call_size: optional_size(module, "max_call_size").unwrap_or(defaults.call_size),
+        header_size: optional_size(module, "max_header_size").unwrap_or(defaults.header_size),
+        random_size: optional_size(module, "max_random_size").unwrap_or(defaults.random_size),
     }
+}
+
+fn optional_size(table: &mut Table<'_>, key: &'static str) -> Option<Memory> {
+    table.get(key).and_then(|item| head_size(&item))
 }
 
 fn module_path(item: &Item<'_>) -> Option<String> {
     let text = item.string()?;
     let is_path = text.ends_with(".wasm") || ["./", "../", "/"].iter().any(|start| text.starts_with(start));
     if !is_path && !text.is_empty() {
-        let meanwhile = "download the component, and specify its path: `module = \"./api.wasm\"`";
-        item.unsupported("a module from a registry", meanwhile);
+        let workaround = "download the component, and specify its path: `module = \"./api.wasm\"`";
+        item.report_unsupported("a module from a registry", workaround);
         return None;
     }
     Some(text.to_owned())
 }
 
-fn env(table: &mut Table<'_>) -> BTreeMap<String, Template> {
+fn read_env(table: &mut Table<'_>) -> BTreeMap<String, Template> {
     /// Service keys that end up in `[service.env]` when a user appends a line.
-    const OUTER: [&str; 8] = ["image", "port", "replicas", "domain", "routes", "command", "depends_on", "health"];
+    const SERVICE_KEYS: [&str; 8] =
+        ["image", "port", "replicas", "domain", "routes", "command", "depends_on", "health"];
+
     if let Some(list) = table.get("env")
         && let DeValue::Array(array) = list.value
     {
         // This is Compose's list syntax. Never show the value, which may be a secret.
         let first = array.iter().find_map(|element| element.get_ref().as_str()?.split_once('='));
         let name = first.map_or("NAME", |(name, _)| name);
-        list.mistyped(
+        list.report_wrong_type(
             "a table",
             Some(format!("add a `[service.env]` table with one line per variable: {name} = \"…\"")),
         );
         return BTreeMap::new();
     }
+
     table.table("env", |env| {
         let mut values = BTreeMap::new();
         for (name, item) in env.entries() {
             let hint = match item.value {
                 DeValue::String(_) => None,
-                _ if OUTER.contains(&name) => {
+                _ if SERVICE_KEYS.contains(&name) => {
                     Some(format!("move the service key `{name}` above the `[service.env]` line"))
                 }
                 _ => None,
             };
             if hint.is_some() {
-                item.mistyped("a string", hint);
+                item.report_wrong_type("a string", hint);
             } else if item.free_text().is_some()
                 && let Some(value) = item.parse(str::parse::<Template>, None)
             {
                 values.insert(name.to_owned(), value);
             }
         }
+
         values
     })
 }
 
 /// The variables of the files in `env_file`. Later files take precedence.
-fn env_files(table: &mut Table<'_>) -> BTreeMap<String, Template> {
+fn read_env_files(table: &mut Table<'_>) -> BTreeMap<String, Template> {
     let mut variables = BTreeMap::new();
-    let Some(written) = table.get("env_file") else { return variables };
-    let files = if written.value.is_str() { vec![written] } else { written.items() };
+    let Some(list) = table.get("env_file") else { return variables };
+    let files = if list.value.is_str() { vec![list] } else { list.items() };
     for item in files {
-        let Some((path, text)) = item.string().zip(item.text_of_file()) else { continue };
+        let Some((path, text)) = item.string().zip(item.file_contents()) else { continue };
         let pairs = match env_file::assignments(&text) {
             Ok(pairs) => pairs,
             Err(line) => {
-                item.wrong(format!("line {line} of `{path}` is not NAME=value"), None);
+                item.report_invalid(format!("line {line} of `{path}` is not NAME=value"), None);
                 continue;
             }
         };
+
         if !table.report.budget.charge(pairs.len() * ENTRY_BYTES) {
             break;
         }
@@ -444,22 +489,23 @@ fn env_files(table: &mut Table<'_>) -> BTreeMap<String, Template> {
                          `{name}=${{secrets.{name}}}` in the file; if it is not a secret, move it to \
                          `[service.env]`"
                 );
-                item.wrong(message, Some(&hint));
+                item.report_invalid(message, Some(&hint));
                 continue;
             }
             match value.parse::<Template>() {
                 Ok(value) => drop(variables.insert(name.to_owned(), value)),
-                Err(error) => item.wrong(format!("`{name}` in `{path}`: {error}"), None),
+                Err(error) => item.report_invalid(format!("`{name}` in `{path}`: {error}"), None),
             }
         }
     }
+
     variables
 }
 
-fn resources(table: &mut Table<'_>) -> Resources {
+fn read_resources(table: &mut Table<'_>) -> Resources {
     table.table("resources", |resources| {
-        let memory = resources.get("memory").and_then(|item| amount(&item));
-        let cpu = resources.get("cpu").and_then(|item| cpu(&item));
+        let memory = resources.get("memory").and_then(|item| memory_size(&item));
+        let cpu = resources.get("cpu").and_then(|item| read_cpu(&item));
         Resources { memory, cpu, gpu: scheduling::gpu(resources) }
     })
 }
@@ -470,52 +516,57 @@ fn head_size(item: &Item<'_>) -> Option<Memory> {
         && let Ok(bytes) = number.as_str().parse::<u64>()
     {
         let kibibytes = if bytes < 1024 { bytes } else { bytes.div_ceil(1024) };
-        item.mistyped("an amount of memory", Some(format!("write it with a unit: \"{kibibytes}Ki\"")));
+        item.report_wrong_type("an amount of memory", Some(format!("write it with a unit: \"{kibibytes}Ki\"")));
         return None;
     }
-    amount(item)
+    memory_size(item)
 }
 
-/// In CPUs, to the thousandth.
-fn cpu(item: &Item<'_>) -> Option<Cpu> {
+/// Reads a number of CPUs, rounded to a thousandth.
+fn read_cpu(item: &Item<'_>) -> Option<Cpu> {
     if let Some(text) = item.value.as_str() {
         let millis = text.strip_suffix('m').and_then(|number| number.parse::<u32>().ok());
         let number = millis.map(|millis| f64::from(millis) / 1000.0).or_else(|| text.parse().ok());
-        item.mistyped("a number of CPUs", number.map(|number| format!("write {number:?}")));
+        item.report_wrong_type("a number of CPUs", number.map(|number| format!("write {number:?}")));
         return None;
     }
     let thousandths = (item.number()? * 1000.0).round();
-    // Saturates; the range is checked with everything else.
+    // The cast saturates. The range is checked later, during validation.
     Some(Cpu(thousandths as u32))
 }
 
-fn probes(table: &mut Table<'_>) -> (Option<Probe>, Option<Probe>) {
+fn read_probes(table: &mut Table<'_>) -> (Option<Probe>, Option<Probe>) {
     let health = table.get("health").and_then(|item| {
         let Some(path) = item.value.as_str() else {
             let hint = "specify a path: \"/healthz\"; for other checks, add a `[service.readiness]` table \
                  with `tcp = true` or `exec`";
-            item.mistyped("a string", Some(hint.to_owned()));
+            item.report_wrong_type("a string", Some(hint.to_owned()));
             return None;
         };
         item.parse(check::request_path, Some("for example \"/healthz\""));
         Some(path)
     });
-    let mut probe = |key, interval| {
-        let is_given = table.get(key).is_some();
-        table.table(key, |probe| {
-            let check = check_of(probe, key, health, is_given)?;
-            Some(Probe {
-                check,
-                interval: probe.seconds("interval_secs").unwrap_or(interval),
-                timeout: probe.seconds("timeout_secs").unwrap_or(Probe::TIMEOUT),
-                failure_threshold: probe.count("failure_threshold").unwrap_or(Probe::FAILURE_THRESHOLD),
-                success_threshold: probe.count("success_threshold").unwrap_or(Probe::SUCCESS_THRESHOLD),
-                initial_delay: probe.seconds("initial_delay_secs").unwrap_or_default(),
-                http: http_request(probe),
-            })
+
+    let liveness = read_probe(table, "liveness", health, Probe::LIVENESS_INTERVAL);
+    let readiness = read_probe(table, "readiness", health, Probe::READINESS_INTERVAL);
+    (liveness, readiness)
+}
+
+/// Reads the probe table `key`. The path in `health` is its default check.
+fn read_probe(table: &mut Table<'_>, key: &'static str, health: Option<&str>, interval: Duration) -> Option<Probe> {
+    let is_present = table.get(key).is_some();
+    table.table(key, |probe| {
+        let check = read_check(probe, key, health, is_present)?;
+        Some(Probe {
+            check,
+            interval: probe.seconds("interval_secs").unwrap_or(interval),
+            timeout: probe.seconds("timeout_secs").unwrap_or(Probe::TIMEOUT),
+            failure_threshold: probe.count("failure_threshold").unwrap_or(Probe::FAILURE_THRESHOLD),
+            success_threshold: probe.count("success_threshold").unwrap_or(Probe::SUCCESS_THRESHOLD),
+            initial_delay: probe.seconds("initial_delay_secs").unwrap_or_default(),
+            http: http_request(probe),
         })
-    };
-    (probe("liveness", Probe::LIVENESS_INTERVAL), probe("readiness", Probe::READINESS_INTERVAL))
+    })
 }
 
 fn http_request(probe: &mut Table<'_>) -> HttpRequest {
@@ -534,37 +585,42 @@ fn http_request(probe: &mut Table<'_>) -> HttpRequest {
 }
 
 /// Reads a probe's check from exactly one of four keys, or from `health`.
-fn check_of(probe: &mut Table<'_>, name: &'static str, health: Option<&str>, is_given: bool) -> Option<Check> {
-    const ONE: &str = "a probe must have exactly one of `path`, `tcp`, `exec` and `grpc`";
+fn read_check(probe: &mut Table<'_>, name: &'static str, health: Option<&str>, is_present: bool) -> Option<Check> {
+    const EXACTLY_ONE_HINT: &str = "a probe must have exactly one of `path`, `tcp`, `exec` and `grpc`";
+
     let mut check = None;
-    let mut first = None;
+    let mut first_key = None;
     for key in ["path", "tcp", "exec", "grpc"] {
         let Some(item) = probe.get(key) else { continue };
-        if let Some(first) = first {
-            item.conflict(format!("this probe has both `{first}` and `{key}`"), ONE);
+        if let Some(first_key) = first_key {
+            item.report_conflict(format!("this probe has both `{first_key}` and `{key}`"), EXACTLY_ONE_HINT);
         }
-        first = first.or(Some(key));
-        let read = match key {
+
+        first_key = first_key.or(Some(key));
+        let parsed = match key {
             "path" => item.string().map(|path| Check::Http(path.to_owned())),
             "exec" => Some(Check::Exec(item.arguments().into_iter().map(|(_, text)| text.to_owned()).collect())),
             flag => match item.flag() {
                 Some(true) => Some(if flag == "tcp" { Check::Tcp } else { Check::Grpc }),
                 Some(false) => {
-                    item.wrong(format!("`{flag} = false` does not define a check"), Some(ONE));
+                    item.report_invalid(format!("`{flag} = false` does not define a check"), Some(EXACTLY_ONE_HINT));
                     None
                 }
                 None => None,
             },
         };
-        check = check.or(read);
+
+        check = check.or(parsed);
     }
-    if first.is_none() {
+
+    if first_key.is_none() {
         if let Some(path) = health {
             check = Some(Check::Http(path.to_owned()));
-        } else if is_given {
-            probe.missing("path", &format!("`{name}` does not specify a check"), ONE);
+        } else if is_present {
+            probe.report_missing("path", &format!("`{name}` does not specify a check"), EXACTLY_ONE_HINT);
         }
     }
+
     // Mark these keys as known even if there is no check.
     for key in [
         "interval_secs",
@@ -580,38 +636,45 @@ fn check_of(probe: &mut Table<'_>, name: &'static str, health: Option<&str>, is_
             probe.get(key);
         }
     }
+
     check
 }
 
-fn volumes(table: &mut Table<'_>) -> Vec<(Volume, KeyPath)> {
+fn read_volumes(table: &mut Table<'_>) -> Vec<(Volume, KeyPath)> {
     table
         .tables("volume", |volume| {
             let name = volume.get("name");
             let host = volume.get("host");
+
             if let Some(size) = volume.get("size")
-                && amount(&size).is_some()
+                && memory_size(&size).is_some()
             {
-                size.unsupported("`size` of a volume", "remove it: a volume can grow as large as its disk");
+                size.report_unsupported("`size` of a volume", "remove it: a volume can grow as large as its disk");
             }
+
             let source = match (&name, &host) {
                 (Some(_), Some(host)) => {
-                    host.conflict("a volume can have `name` or `host`, not both", "`host` mounts a path from the host");
+                    host.report_conflict(
+                        "a volume can have `name` or `host`, not both",
+                        "`host` mounts a path from the host",
+                    );
                     None
                 }
                 (Some(name), None) => name.parse(Label::new, None).map(VolumeSource::Named),
                 (None, Some(host)) => host.string().map(|path| VolumeSource::Host(path.to_owned())),
                 (None, None) => {
-                    volume.missing("name", "this volume has no `name`", "add `name = \"data\"`");
+                    volume.report_missing("name", "this volume has no `name`", "add `name = \"data\"`");
                     None
                 }
             };
+
             let path = match volume.get("path") {
                 Some(item) => item.string().map(|path| match path.strip_suffix('/') {
-                    Some(without) if !without.is_empty() => without.to_owned(),
+                    Some(trimmed) if !trimmed.is_empty() => trimmed.to_owned(),
                     _ => path.to_owned(),
                 }),
                 None => {
-                    volume.missing(
+                    volume.report_missing(
                         "path",
                         "this volume has no `path`",
                         "add `path = \"/data\"`: its path inside the container",
@@ -619,10 +682,11 @@ fn volumes(table: &mut Table<'_>) -> Vec<(Volume, KeyPath)> {
                     None
                 }
             };
+
             let read_only = volume.flag("read_only").unwrap_or_default();
             let backup = volume.flag("backup");
             let subpath = volume.string("subpath").map(str::to_owned);
-            Some((Volume { source: source?, path: path?, subpath, backup, read_only }, volume.place.clone()))
+            Some((Volume { source: source?, path: path?, subpath, backup, read_only }, volume.key_path.clone()))
         })
         .into_iter()
         .flatten()
@@ -637,152 +701,179 @@ struct ParsedRoutes {
     schedules: Vec<Schedule>,
 }
 
-fn requests(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
+fn read_routes(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
     let domain = table.get("domain");
     let domains = table.get("domains");
-    if let (Some(_), Some(domains)) = (&domain, &domains) {
-        domains
-            .conflict("a service can have `domain` or `domains`, not both", "list all of them in `domains = [\"…\"]`");
+
+    if domain.is_some()
+        && let Some(domains) = &domains
+    {
+        domains.report_conflict(
+            "a service can have `domain` or `domains`, not both",
+            "list all of them in `domains = [\"…\"]`",
+        );
     }
-    let mut written: Vec<Item<'_>> = Vec::new();
-    written.extend(domain);
-    written.extend(domains.iter().flat_map(Item::items));
-    let says_where = !written.is_empty();
+
+    let mut domain_items: Vec<Item<'_>> = Vec::new();
+    domain_items.extend(domain);
+    domain_items.extend(domains.iter().flat_map(Item::items));
+    let has_domains = !domain_items.is_empty();
     let mut hosts: Vec<(Host, KeyPath)> = Vec::new();
-    for item in written {
-        let Some(host) = host(&item) else { continue };
+
+    for item in domain_items {
+        let Some(host) = read_host(&item) else { continue };
         if hosts.len() == check::ROUTES_MAX {
-            item.wrong(format!("a service can have at most {} domains", check::ROUTES_MAX), None);
+            item.report_invalid(format!("a service can have at most {} domains", check::ROUTES_MAX), None);
             break;
         }
         if hosts.iter().any(|(other, _)| *other == host) {
-            item.wrong(format!("`{host}` is given twice"), Some("remove it here"));
+            item.report_invalid(format!("`{host}` is given twice"), Some("remove it here"));
         } else {
-            hosts.push((host, item.place));
+            hosts.push((host, item.key_path));
         }
     }
 
     let mut paths: Vec<(String, KeyPath)> = Vec::new();
-    let mut add_path = |item: Item<'_>, text: &str, hint: &str| match path_prefix(text) {
-        Err(error) => item.wrong(error.to_string(), Some(hint)),
-        Ok(_) if paths.len() == check::ROUTES_MAX => {
-            item.wrong(format!("a service can have at most {} paths", check::ROUTES_MAX), None);
-        }
-        Ok(path) if paths.iter().any(|(other, _)| *other == path) => {
-            item.wrong(format!("the path prefix `{path}` is given twice"), Some("remove it here"));
-        }
-        Ok(path) => paths.push((path, item.place)),
-    };
     let routes = table.get("routes");
     let triggers = table.get("triggers");
-    let mut says_path = routes.is_some();
+    let mut has_paths = routes.is_some();
+
     for list in domains.iter().chain(&routes).chain(&triggers) {
         if list.value.as_array().is_some_and(|array| array.is_empty()) {
-            list.wrong("the list is empty", Some("remove it"));
+            list.report_invalid("the list is empty", Some("remove it"));
         }
     }
+
     for (item, text) in routes.iter().flat_map(Item::strings) {
-        add_path(item, text, "for example \"/*\" or \"/api/*\"");
+        add_path(&mut paths, item, text, "for example \"/*\" or \"/api/*\"");
     }
+
     let mut schedules = Vec::new();
-    if let (Some(triggers), false) = (&triggers, is_module) {
+    if let Some(triggers) = &triggers
+        && !is_module
+    {
         let hint = "use `domain` and `routes` to send requests to a container";
-        triggers.conflict("only a module can have `triggers`", hint);
+        triggers.report_conflict("only a module can have `triggers`", hint);
     }
+
     for (item, text) in triggers.iter().flat_map(Item::strings) {
         match text.split_once(':') {
             Some(("http", path)) => {
-                says_path = true;
-                add_path(item, path, "for example \"http:/api/*\"");
+                has_paths = true;
+                add_path(&mut paths, item, path, "for example \"http:/api/*\"");
             }
             Some(("cron", cron)) => match check::cron(cron.trim()) {
                 Ok(()) => schedules.push(Schedule { cron: cron.trim().to_owned() }),
-                Err(error) => {
-                    item.wrong(error, Some("for example \"cron:0 9 * * 1-5\": at 9:00 UTC from Monday to Friday"))
-                }
+                Err(error) => item
+                    .report_invalid(error, Some("for example \"cron:0 9 * * 1-5\": at 9:00 UTC from Monday to Friday")),
             },
             Some((kind @ ("queue" | "event"), name)) if !name.is_empty() => {
-                item.unsupported(&format!("a trigger `{kind}:`"), "use `http:` or `cron:`");
+                item.report_unsupported(&format!("a trigger `{kind}:`"), "use `http:` or `cron:`");
             }
-            _ => item
-                .wrong(format!("`{text}` is not a trigger"), Some("for example \"http:/api/*\" or \"cron:0 9 * * *\"")),
+            _ => item.report_invalid(
+                format!("`{text}` is not a trigger"),
+                Some("for example \"http:/api/*\" or \"cron:0 9 * * *\""),
+            ),
         }
     }
 
     // A module without other triggers is invoked by requests.
-    let is_called = says_where || says_path || (is_module && triggers.is_none());
-    if !is_called {
+    let receives_requests = has_domains || has_paths || (is_module && triggers.is_none());
+    if !receives_requests {
         return ParsedRoutes { schedules, ..ParsedRoutes::default() };
     }
-    if !says_where {
-        hosts.push((Host::Any, table.place.clone()));
+    if !has_domains {
+        hosts.push((Host::Any, table.key_path.clone()));
     }
-    if !says_path {
-        paths.push(("/".to_owned(), table.place.clone()));
+    if !has_paths {
+        paths.push(("/".to_owned(), table.key_path.clone()));
     }
-    let claims = hosts.iter().flat_map(|(host, host_place)| {
-        paths.iter().map(move |(path, path_place)| {
+
+    let claims = hosts.iter().flat_map(|(host, host_key_path)| {
+        paths.iter().map(move |(path, path_key_path)| {
             // Report a conflict at the path if one is written, otherwise at the domain.
-            let place = if says_path { path_place } else { host_place };
-            (Route { host: host.clone(), path: path.clone() }, place.clone())
+            let key_path = if has_paths { path_key_path } else { host_key_path };
+            (Route { host: host.clone(), path: path.clone() }, key_path.clone())
         })
     });
+
     // One route over the limit suffices for rejection, and the product of two lists can be far larger than the file.
     let claims = claims
         .take(check::ROUTES_MAX + 1)
         .take_while(|(route, _)| table.report.budget.charge(ROUTE_BYTES + route.path.len()))
         .collect();
+
     ParsedRoutes { hosts, claims, schedules }
 }
 
-fn host(item: &Item<'_>) -> Option<Host> {
+/// Adds the path prefix `text` to `paths`, or reports why it cannot be added.
+fn add_path(paths: &mut Vec<(String, KeyPath)>, item: Item<'_>, text: &str, hint: &str) {
+    match path_prefix(text) {
+        Err(error) => item.report_invalid(error.to_string(), Some(hint)),
+        Ok(_) if paths.len() == check::ROUTES_MAX => {
+            item.report_invalid(format!("a service can have at most {} paths", check::ROUTES_MAX), None);
+        }
+        Ok(path) if paths.iter().any(|(other, _)| *other == path) => {
+            item.report_invalid(format!("the path prefix `{path}` is given twice"), Some("remove it here"));
+        }
+        Ok(path) => paths.push((path, item.key_path)),
+    }
+}
+
+fn read_host(item: &Item<'_>) -> Option<Host> {
     if item.value.is_array() {
-        item.mistyped("a string", Some("list multiple domains as `domains = [\"…\", \"…\"]`".to_owned()));
+        item.report_wrong_type("a string", Some("list multiple domains as `domains = [\"…\", \"…\"]`".to_owned()));
         return None;
     }
+
     let text = item.string()?;
-    let only_the_name = text.split_once("://").map_or(text, |(_, rest)| rest);
-    let only_the_name = only_the_name.split(['/', ':']).next().unwrap_or_default().trim_end_matches('.');
+    let host_name = text.split_once("://").map_or(text, |(_, rest)| rest);
+    let host_name = host_name.split(['/', ':']).next().unwrap_or_default().trim_end_matches('.');
+
     let hint = if text == "*" {
         Some("remove `domain` to serve every host".to_owned())
     } else if !text.is_ascii() {
         Some("write it as it appears in DNS: \"xn--…\"".to_owned())
-    } else if only_the_name != text && only_the_name.parse::<Host>().is_ok() {
-        Some(format!("write \"{only_the_name}\"; paths belong in `routes`"))
+    } else if host_name != text && host_name.parse::<Host>().is_ok() {
+        Some(format!("write \"{host_name}\"; paths belong in `routes`"))
     } else {
         Some("for example \"api.example.com\" or \"*.example.com\"".to_owned())
     };
+
     item.parse(str::parse, hint.as_deref())
 }
 
-fn port(table: &mut Table<'_>) -> Option<u16> {
+fn read_port(table: &mut Table<'_>) -> Option<u16> {
     let item = table.get("port")?;
     if let Some(text) = item.value.as_str() {
-        // "8080:80", "127.0.0.1:8080:80/tcp": the last is the container's.
-        let inner = text.rsplit(':').next().and_then(|last| last.split('/').next()?.trim().parse::<u16>().ok());
-        let hint = inner.map(|port| match text.contains(':') {
+        // In "8080:80" and "127.0.0.1:8080:80/tcp", the last port is that of the container.
+        let container_port =
+            text.rsplit(':').next().and_then(|last| last.split('/').next()?.trim().parse::<u16>().ok());
+        let hint = container_port.map(|port| match text.contains(':') {
             true => format!("write the port on which the container listens: {port}"),
             false => format!("write it without quotes: {port}"),
         });
-        item.mistyped("a whole number", hint);
+        item.report_wrong_type("a whole number", hint);
         return None;
     }
+
     let number = item.count()?;
     match u16::try_from(number) {
         Ok(number) => Some(number),
         Err(_) => {
-            item.wrong("a port must be a number from 1 to 65535", None);
+            item.report_invalid("a port must be a number from 1 to 65535", None);
             None
         }
     }
 }
 
-fn deploy(table: &mut Table<'_>, is_exclusive: bool) -> Deploy {
+fn read_deploy(table: &mut Table<'_>, is_exclusive: bool) -> Deploy {
     table.table("deploy", |deploy| {
         let strategy = deploy.get("strategy");
         let word = strategy.as_ref().and_then(|item| item.word(&["rolling", "canary", "blue-green", "recreate"]));
         let weight = deploy.get("canary_weight");
         let canary = weight.as_ref().map(Item::count);
+
         let strategy = match word {
             Some("canary") => Strategy::Canary {
                 weight: canary
@@ -794,12 +885,16 @@ fn deploy(table: &mut Table<'_>, is_exclusive: bool) -> Deploy {
             None if strategy.is_none() && is_exclusive => Strategy::Recreate,
             Some(_) | None => Strategy::Rolling,
         };
-        if let (Some(weight), false) = (&weight, matches!(word, Some("canary"))) {
-            weight.conflict(
+
+        if let Some(weight) = &weight
+            && word != Some("canary")
+        {
+            weight.report_conflict(
                 "`canary_weight` needs strategy \"canary\"",
                 "add `strategy = \"canary\"`, or remove this key",
             );
         }
+
         let promote = deploy.get("auto_promote");
         let auto_promote = promote.as_ref().filter(|item| item.table().is_some()).map(|_| {
             let AutoPromote { after, success_per_10_000 } = Deploy::AUTO_PROMOTE;
@@ -812,6 +907,7 @@ fn deploy(table: &mut Table<'_>, is_exclusive: bool) -> Deploy {
                 }
             })
         });
+
         Deploy {
             strategy,
             max_unavailable: deploy.count("max_unavailable").unwrap_or(0),
@@ -827,7 +923,7 @@ fn deploy(table: &mut Table<'_>, is_exclusive: bool) -> Deploy {
     })
 }
 
-fn placement(table: &mut Table<'_>) -> Placement {
+fn read_placement(table: &mut Table<'_>) -> Placement {
     table.table("placement", |placement| Placement {
         node: placement.string("node").map(str::to_owned),
         labels: placement.table("labels", |labels| {
@@ -842,58 +938,50 @@ fn placement(table: &mut Table<'_>) -> Placement {
     })
 }
 
-fn registry(table: &mut Table<'_>) -> Option<Registry> {
+fn read_registry(table: &mut Table<'_>) -> Option<Registry> {
     table.table("registry", |registry| {
         if !registry.is_present() {
             return None;
         }
-        let mut template = |key: &'static str, hint: &str| match registry.get(key) {
-            Some(item) => item.parse(str::parse::<Template>, None),
-            None => {
-                registry.missing(key, &format!("the registry's `{key}` is missing"), hint);
-                None
-            }
-        };
-        let username = template("username", "add `username = \"…\"`");
-        let password = template("password", "add `password = \"${secrets.REGISTRY_PASSWORD}\"`");
+        let username = registry_credential(registry, "username", "add `username = \"…\"`");
+        let password = registry_credential(registry, "password", "add `password = \"${secrets.REGISTRY_PASSWORD}\"`");
         Some(Registry { username: username?, password: password? })
     })
 }
 
+fn registry_credential(registry: &mut Table<'_>, key: &'static str, hint: &str) -> Option<Template> {
+    match registry.get(key) {
+        Some(item) => item.parse(str::parse::<Template>, None),
+        None => {
+            registry.report_missing(key, &format!("the registry's `{key}` is missing"), hint);
+            None
+        }
+    }
+}
+
 /// Reads the exposed node ports, each with its key path. An entry is a string or a table with further options.
-fn expose(table: &mut Table<'_>) -> (BTreeMap<ExposedPort, Exposure>, Vec<(ExposedPort, KeyPath)>) {
-    const EXAMPLE: &str = "for example \"5432/tcp\" or \"53/udp\"";
-    let (mut ports, mut places) = (BTreeMap::new(), Vec::new());
-    let read = |item: &Item<'_>| {
-        let text = item.string()?;
-        let hint = match text.parse::<PortMapping>() {
-            Err(PortError::NoTransport(port)) => {
-                format!(
-                    "write \"{port}/tcp\" to open it on every node; containers in the same project do \
-                     not need `expose`"
-                )
-            }
-            _ => EXAMPLE.to_owned(),
-        };
-        item.parse(|text| PortMapping::range(text, check::EXPOSED_MAX), Some(&hint))
-    };
+fn read_expose(table: &mut Table<'_>) -> (BTreeMap<ExposedPort, Exposure>, Vec<(ExposedPort, KeyPath)>) {
+    let mut ports = BTreeMap::new();
+    let mut key_paths = Vec::new();
+
     for item in table.get("expose").iter().flat_map(Item::items) {
-        let place = item.place.clone();
-        let (written, from, proxy_protocol) = match item.value {
+        let key_path = item.key_path.clone();
+        let (mappings, from, proxy_protocol) = match item.value {
             DeValue::Table(_) => item.read_table(|entry| {
                 let port = entry.get("port");
                 if port.is_none() {
-                    entry.missing("port", "this entry has no `port`", "add `port = \"5432/tcp\"`");
+                    entry.report_missing("port", "this entry has no `port`", "add `port = \"5432/tcp\"`");
                 }
                 let from = edge::networks(entry, "from");
                 let proxy_protocol = entry.get("proxy_protocol").is_some_and(|item| item.word(&["v2"]).is_some());
-                (port.and_then(|port| read(&port)), from, proxy_protocol)
+                (port.and_then(|port| port_mappings(&port)), from, proxy_protocol)
             }),
-            _ => (read(&item), BTreeSet::new(), false),
+            _ => (port_mappings(&item), BTreeSet::new(), false),
         };
-        for PortMapping { port, to } in written.into_iter().flatten() {
+
+        for PortMapping { port, to } in mappings.into_iter().flatten() {
             if ports.contains_key(&port) {
-                item.conflict(format!("`{port}` is exposed twice"), "remove one of them");
+                item.report_conflict(format!("`{port}` is exposed twice"), "remove one of them");
                 break;
             }
             if !table.report.budget.charge(ROUTE_BYTES + from.len() * ENTRY_BYTES) {
@@ -901,10 +989,29 @@ fn expose(table: &mut Table<'_>) -> (BTreeMap<ExposedPort, Exposure>, Vec<(Expos
             }
 
             ports.insert(port, Exposure { to, from: from.clone(), proxy_protocol, limits: PortLimits::default() });
-            places.push((port, place.clone()));
+            key_paths.push((port, key_path.clone()));
         }
     }
-    (ports, places)
+
+    (ports, key_paths)
+}
+
+/// Reads a port or port range such as `"5432/tcp"`.
+fn port_mappings(item: &Item<'_>) -> Option<Vec<PortMapping>> {
+    const EXAMPLE: &str = "for example \"5432/tcp\" or \"53/udp\"";
+
+    let text = item.string()?;
+    let hint = match text.parse::<PortMapping>() {
+        Err(PortError::NoTransport(port)) => {
+            format!(
+                "write \"{port}/tcp\" to open it on every node; containers in the same project do \
+                     not need `expose`"
+            )
+        }
+        _ => EXAMPLE.to_owned(),
+    };
+
+    item.parse(|text| PortMapping::range(text, check::EXPOSED_MAX), Some(&hint))
 }
 
 fn host_access(table: &mut Table<'_>) -> HostAccess {
@@ -914,6 +1021,6 @@ fn host_access(table: &mut Table<'_>) -> HostAccess {
     }
 }
 
-fn strings(table: &mut Table<'_>, key: &'static str) -> Vec<String> {
+fn read_strings(table: &mut Table<'_>, key: &'static str) -> Vec<String> {
     table.get(key).iter().flat_map(Item::strings).map(|(_, text)| text.to_owned()).collect()
 }

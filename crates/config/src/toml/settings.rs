@@ -27,22 +27,26 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
             ..Settings::default()
         }
     });
+
     root.table("network", |table| read_network(table, &mut settings));
     (settings.allow_host, settings.allow_outbound) = root.table("policy", |policy| {
         let entries = policy.get("allow_host");
         let hosts = entries.iter().flat_map(Item::strings).map(|(_, text)| text.to_owned().into()).collect();
         (hosts, edge::networks(policy, "allow_outbound"))
     });
+
     settings.proxy = root.table("proxy", proxy);
     settings.gitops = root.table("gitops", gitops);
     settings.acme = super::acme::read(root);
     settings.ai = super::ai::read(root);
+
     settings.update = root.table("update", |update| {
         let key = update.string("key").map(str::to_owned);
         let index = update.string("index").map(str::to_owned);
-        // A key alone says nothing.
+        // A key without an index is kept with an empty index, which validation reports.
         (index.is_some() || key.is_some()).then(|| Update { index: index.unwrap_or_default(), key })
     });
+
     settings.backup = super::backup::settings(root);
     settings.observability = observability::observability(root).map(Box::new);
     settings.notify = observability::notify(root);
@@ -54,27 +58,37 @@ fn read_network(table: &mut Table<'_>, settings: &mut Settings) {
     if let Some(item) = table.get("node_interface")
         && item.string().is_some()
     {
-        item.unsupported_key("`node_interface`", "remove it: nodes reach each other at the addresses they joined with");
+        item.report_unsupported_key(
+            "`node_interface`",
+            "remove it: nodes reach each other at the addresses they joined with",
+        );
     }
+
     let range = table.get("service_cidr").and_then(|item| item.parse(network::range, Some(network::CIDR_HINT)));
     settings.service_cidr = range.filter(|range| *range != network::SERVICE_CIDR);
+
     let xdp = table.get("xdp").and_then(|item| item.word(&XdpMode::ALL.map(XdpMode::name)));
     settings.xdp = XdpMode::ALL.into_iter().find(|mode| Some(mode.name()) == xdp).unwrap_or_default();
+
     let hint = Some(network::CONTAINER_CIDR_HINT);
     let range = table.get("container_cidr").and_then(|item| item.parse(network::container_range, hint));
+
     // An overlapping default is kept, so that `check` reports it at this key.
-    let services = settings.service_cidr();
-    settings.container_cidr = range.filter(|range| *range != CONTAINER_CIDR || overlaps(*range, services));
+    let service_range = settings.service_cidr();
+    settings.container_cidr = range.filter(|range| *range != CONTAINER_CIDR || overlaps(*range, service_range));
+
     let tunnel = table.get("tunnel").and_then(|item| item.word(&TunnelKind::ALL.map(TunnelKind::name)));
     settings.tunnel = TunnelKind::ALL.into_iter().find(|kind| Some(kind.name()) == tunnel).unwrap_or_default();
+
     let port = table.get("tunnel_port").and_then(|item| {
         let number = item.count()?;
         let port = u16::try_from(number).ok();
         if port.is_none() {
-            item.wrong(format!("{number} is out of range: 1 to 65535"), None);
+            item.report_invalid(format!("{number} is out of range: 1 to 65535"), None);
         }
         port
     });
+
     settings.tunnel_port = port.filter(|port| *port != DEFAULT_TUNNEL_PORT);
     settings.connections_per_second = table.get("connections_per_second").and_then(|item| item.count());
 }
@@ -98,7 +112,7 @@ fn domain(item: &Item<'_>) -> Option<String> {
     match item.parse(str::parse::<Host>, hint)? {
         Host::Exact(name) => Some(name),
         Host::Wildcard(_) | Host::Any => {
-            item.wrong("the cluster domain cannot contain `*`: every service gets a subdomain of it", hint);
+            item.report_invalid("the cluster domain cannot contain `*`: every service gets a subdomain of it", hint);
             None
         }
     }
@@ -106,16 +120,18 @@ fn domain(item: &Item<'_>) -> Option<String> {
 
 fn gitops(table: &mut Table<'_>) -> Option<GitOps> {
     const REPO_HINT: Option<&str> = Some("for example \"myorg/infra\" or \"https://git.example.com/ops/infra.git\"");
+
     let hosts = table.get("allow_hosts");
     let gitops = GitOps {
         repo: table.get("repo").and_then(|item| item.parse(str::parse, REPO_HINT)),
         branch: table.get("branch").and_then(|item| item.parse(str::parse, None)),
         path: table.string("path").and_then(gitops::trimmed).map(str::to_owned),
-        interval_secs: table.seconds("interval").and_then(|span| u32::try_from(span.as_secs()).ok()),
+        interval_secs: table.seconds("interval").and_then(|interval| u32::try_from(interval.as_secs()).ok()),
         credential: table.get("credential").and_then(|item| item.parse(str::parse, Some("write the name of a secret"))),
         prune: table.flag("prune").unwrap_or_default(),
         allow_hosts: hosts.iter().flat_map(Item::strings).map(|(_, text)| text.to_ascii_lowercase()).collect(),
     };
+
     // An empty table is treated as absent.
     Some(gitops).filter(|gitops| *gitops != GitOps::default())
 }

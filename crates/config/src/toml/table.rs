@@ -24,27 +24,28 @@ pub const PROBLEMS_MAX: usize = 100;
 pub(super) struct Report<'f> {
     file: &'f SourceFile,
     /// Reads the files that this file references.
-    pub beside: FileReader<'f>,
+    pub read_file: FileReader<'f>,
     pub budget: Budget,
     root: &'f DeValue<'f>,
-    /// Where each line starts.
-    lines: Vec<usize>,
-    found: RefCell<Vec<(KeyPath, Problem)>>,
+    /// The byte offset at which each line starts.
+    line_starts: Vec<usize>,
+    problems_found: RefCell<Vec<(KeyPath, Problem)>>,
     /// Secret references in places where secrets are not substituted. Other errors in such a value are redundant.
-    strays: RefCell<Vec<(KeyPath, Problem)>>,
+    misplaced_secrets: RefCell<Vec<(KeyPath, Problem)>>,
 }
 
 impl<'f> Report<'f> {
     pub fn new(file: &'f SourceFile, root: &'f DeValue<'f>) -> Report<'f> {
-        let lines = std::iter::once(0).chain(file.text.match_indices('\n').map(|(at, _)| at + 1)).collect();
+        let line_starts =
+            std::iter::once(0).chain(file.text.match_indices('\n').map(|(offset, _)| offset + 1)).collect();
         Report {
             file,
-            beside: &super::alone,
+            read_file: &super::refuse_file_read,
             budget: Budget::default(),
             root,
-            lines,
-            found: RefCell::default(),
-            strays: RefCell::default(),
+            line_starts,
+            problems_found: RefCell::default(),
+            misplaced_secrets: RefCell::default(),
         }
     }
 
@@ -52,27 +53,27 @@ impl<'f> Report<'f> {
         Table::new(self, KeyPath::default(), self.root.as_table())
     }
 
-    /// All problems, in file order. `broken` has the lines with syntax errors. The parse tree is unreliable there, so
+    /// All problems, in file order. `syntax_errors` is indexed by line. The parse tree is unreliable on these lines, so
     /// only the syntax error is reported for such a line or below such a header, and no key in the file is reported as
     /// missing.
-    pub fn finish(&self, broken: BTreeMap<usize, Problem>) -> Vec<Problem> {
-        let strays = self.strays.take();
-        let is_echo = |place: &KeyPath| {
-            let around = |stray: &KeyPath| place.steps().len() >= stray.steps().len() && stray.touches(place);
-            strays.iter().any(|(stray, _)| around(stray))
-        };
-        let found = self.found.take().into_iter().filter(|(place, _)| !is_echo(place));
-        let mut problems: Vec<Problem> = found.chain(strays.iter().cloned()).map(|(_, problem)| problem).collect();
-        if !broken.is_empty() {
-            let is_header = |line: &usize| self.line(*line).trim_start().starts_with('[');
-            let headers: Vec<usize> = (1..=self.lines.len()).filter(is_header).collect();
-            let is_guess = |problem: &Problem| {
-                let header = headers[..headers.partition_point(|line| *line <= problem.line)].last();
-                broken.contains_key(&problem.line) || header.is_some_and(|line| broken.contains_key(line))
-            };
-            problems.retain(|problem| problem.kind != Kind::Missing && !is_guess(problem));
-            problems.extend(broken.into_values());
+    pub fn finish(&self, syntax_errors: BTreeMap<usize, Problem>) -> Vec<Problem> {
+        let misplaced_secrets = self.misplaced_secrets.take();
+        let problems_found = self.problems_found.take().into_iter();
+        let problems_found = problems_found.filter(|(key_path, _)| {
+            !misplaced_secrets.iter().any(|(secret_path, _)| is_at_or_below(key_path, secret_path))
+        });
+
+        let mut problems: Vec<Problem> =
+            problems_found.chain(misplaced_secrets.iter().cloned()).map(|(_, problem)| problem).collect();
+        if !syntax_errors.is_empty() {
+            let headers: Vec<usize> =
+                (1..=self.line_starts.len()).filter(|line| self.line(*line).trim_start().starts_with('[')).collect();
+            problems.retain(|problem| {
+                problem.kind != Kind::Missing && !is_affected_by_syntax_error(problem, &headers, &syntax_errors)
+            });
+            problems.extend(syntax_errors.into_values());
         }
+
         problems.sort_by_key(|problem| problem.span.start);
         problems.dedup();
         problems.truncate(PROBLEMS_MAX);
@@ -84,12 +85,12 @@ impl<'f> Report<'f> {
     }
 
     fn line(&self, number: usize) -> &'f str {
-        let end = self.lines.get(number).copied().unwrap_or(self.file.text.len());
-        &self.file.text[self.lines[number - 1]..end]
+        let end = self.line_starts.get(number).copied().unwrap_or(self.file.text.len());
+        &self.file.text[self.line_starts[number - 1]..end]
     }
 
-    pub fn line_of(&self, at: usize) -> usize {
-        self.lines.partition_point(|start| *start <= at)
+    pub fn line_of(&self, offset: usize) -> usize {
+        self.line_starts.partition_point(|start| *start <= offset)
     }
 
     pub fn problem(&self, span: Range<usize>, kind: Kind, message: &str, hint: Option<&str>) -> Problem {
@@ -97,52 +98,67 @@ impl<'f> Report<'f> {
         let start = text.floor_char_boundary(span.start);
         let end = text.floor_char_boundary(span.end).max(start);
         let line = self.line_of(start);
+
         Problem {
             file: self.file.name.clone(),
             span: start..end,
             line,
-            column: text[self.lines[line - 1]..start].chars().count() + 1,
+            column: text[self.line_starts[line - 1]..start].chars().count() + 1,
             kind,
             message: printable(message),
             hint: hint.map(printable),
         }
     }
 
-    /// Reports every secret reference, except at the key paths that `is_filled_in` accepts.
-    pub fn stray_secrets(&self, is_filled_in: impl Fn(&[KeySegment]) -> bool) {
-        self.strays_below(&KeyPath::default(), self.root, &is_filled_in);
+    /// Reports every secret reference, except at the key paths that `allows_secrets` accepts.
+    pub fn report_misplaced_secrets(&self, allows_secrets: impl Fn(&[KeySegment]) -> bool) {
+        self.find_misplaced_secrets(&KeyPath::default(), self.root, &allows_secrets);
     }
 
-    fn strays_below(&self, place: &KeyPath, value: &DeValue<'_>, is_filled_in: &impl Fn(&[KeySegment]) -> bool) {
-        if self.strays.borrow().len() >= PROBLEMS_MAX {
+    fn find_misplaced_secrets(
+        &self,
+        key_path: &KeyPath,
+        value: &DeValue<'_>,
+        allows_secrets: &impl Fn(&[KeySegment]) -> bool,
+    ) {
+        if self.misplaced_secrets.borrow().len() >= PROBLEMS_MAX {
             return;
         }
         match value {
             DeValue::String(text) => {
-                let Some(at) = text.find(REFERENCE).filter(|at| !text[..*at].ends_with('$')) else { return };
-                if is_filled_in(place.steps()) {
+                let Some(offset) = text.find(REFERENCE).filter(|offset| !text[..*offset].ends_with('$')) else {
+                    return;
+                };
+
+                if allows_secrets(key_path.steps()) {
                     return;
                 }
-                let reference = text[at..].split_inclusive('}').next().unwrap_or_default();
-                let key = place.steps().iter().rev().find_map(|step| match step {
+
+                let reference = text[offset..].split_inclusive('}').next().unwrap_or_default();
+                let key = key_path.steps().iter().rev().find_map(|step| match step {
                     KeySegment::Key(key) => Some(key.as_ref()),
                     KeySegment::Index(_) => None,
                 });
+
                 let message = format!("a secret cannot be used in `{}`: `{reference}`", key.unwrap_or_default());
                 let hint = "use secrets in `env`, `command`, `entrypoint`, `file`, `registry`, `tls` and `basic_auth`, and in \
                             `exec` and `headers` of a probe";
-                let span = self.locate(place, Part::Value);
+                let span = self.locate(key_path, Part::Value);
                 let problem = self.problem(span, Kind::Value, &message, Some(hint));
-                self.strays.borrow_mut().push((place.clone(), problem));
+                self.misplaced_secrets.borrow_mut().push((key_path.clone(), problem));
             }
             DeValue::Array(array) => {
-                for (at, element) in array.iter().enumerate() {
-                    self.strays_below(&place.index(at), element.get_ref(), is_filled_in);
+                for (index, element) in array.iter().enumerate() {
+                    self.find_misplaced_secrets(&key_path.index(index), element.get_ref(), allows_secrets);
                 }
             }
             DeValue::Table(table) => {
                 for (key, value) in table.iter() {
-                    self.strays_below(&place.key(key.get_ref().to_string()), value.get_ref(), is_filled_in);
+                    self.find_misplaced_secrets(
+                        &key_path.key(key.get_ref().to_string()),
+                        value.get_ref(),
+                        allows_secrets,
+                    );
                 }
             }
             DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => {}
@@ -154,77 +170,100 @@ impl<'f> Report<'f> {
         self.push(KeyPath::default(), self.problem(span, kind, message, hint));
     }
 
-    pub fn add(&self, place: &KeyPath, part: Part, kind: Kind, message: &str, hint: Option<&str>) {
+    pub fn add(&self, key_path: &KeyPath, part: Part, kind: Kind, message: &str, hint: Option<&str>) {
         if !self.is_full() {
-            self.push(place.clone(), self.problem(self.locate(place, part), kind, message, hint));
+            self.push(key_path.clone(), self.problem(self.locate(key_path, part), kind, message, hint));
         }
     }
 
-    fn push(&self, place: KeyPath, problem: Problem) {
-        self.found.borrow_mut().push((place, problem));
+    fn push(&self, key_path: KeyPath, problem: Problem) {
+        self.problems_found.borrow_mut().push((key_path, problem));
     }
 
     /// Whether enough problems have been collected. More are kept than shown, because they are not found in file order.
     fn is_full(&self) -> bool {
-        self.found.borrow().len() >= 2 * PROBLEMS_MAX
+        self.problems_found.borrow().len() >= 2 * PROBLEMS_MAX
     }
 
-    /// Reports a validation error for a value read from `within`, unless one of its inputs was already reported. Each
+    /// Reports a validation error for a value read from `table_path`, unless one of its inputs was already reported. Each
     /// mistake thus produces one problem.
-    pub fn fault(&self, within: &KeyPath, fault: &ValidationError) {
+    pub fn add_validation_error(&self, table_path: &KeyPath, error: &ValidationError) {
         if self.is_full() {
             return;
         }
-        let at = within.within(&fault.at);
-        let is_known = |place: &KeyPath| {
-            let found = self.found.borrow();
-            found.iter().any(|(other, _)| other.steps().len() > within.steps().len() && other.touches(place))
-        };
-        if is_known(&at) || fault.given.iter().any(|given| is_known(&within.within(given))) {
+
+        let error_path = table_path.within(&error.at);
+        if self.is_reported(table_path, &error_path)
+            || error.given.iter().any(|input| self.is_reported(table_path, &table_path.within(input)))
+        {
             return;
         }
-        let part = if fault.is_key { Part::Key } else { Part::Value };
-        self.add(&at, part, fault.kind, &fault.message, fault.hint.as_deref());
+
+        let part = if error.is_key { Part::Key } else { Part::Value };
+        self.add(&error_path, part, error.kind, &error.message, error.hint.as_deref());
+    }
+
+    /// Whether a problem below the table `table_path` has been reported for this key path, or for a path above or below it.
+    fn is_reported(&self, table_path: &KeyPath, key_path: &KeyPath) -> bool {
+        let problems_found = self.problems_found.borrow();
+        problems_found
+            .iter()
+            .any(|(other, _)| other.steps().len() > table_path.steps().len() && other.touches(key_path))
     }
 
     /// The span of a key path, or of the innermost enclosing table if the path is not in the file.
-    pub fn locate(&self, place: &KeyPath, part: Part) -> Range<usize> {
-        let mut here = self.root;
+    pub fn locate(&self, key_path: &KeyPath, part: Part) -> Range<usize> {
+        let mut current = self.root;
         let mut span = 0..0;
-        for (at, step) in place.steps().iter().enumerate() {
-            let is_last = at + 1 == place.steps().len();
-            match (step, here) {
+        for (position, step) in key_path.steps().iter().enumerate() {
+            let is_last = position + 1 == key_path.steps().len();
+            match (step, current) {
                 (KeySegment::Key(key), DeValue::Table(table)) => {
-                    // Names of headers are kept in lower case.
-                    let alike = || table.iter().find(|(other, _)| other.get_ref().eq_ignore_ascii_case(key));
-                    let Some((key, value)) = table.get_key_value(key.as_ref()).or_else(alike) else { break };
-                    here = value.get_ref();
+                    // Header names are stored in lower case, so the file may use another case.
+                    let entry = table
+                        .get_key_value(key.as_ref())
+                        .or_else(|| table.iter().find(|(other, _)| other.get_ref().eq_ignore_ascii_case(key)));
+                    let Some((key, value)) = entry else { break };
+                    current = value.get_ref();
                     let points_at_key = is_last && part == Part::Key;
                     span = if points_at_key || value.span().is_empty() { key.span() } else { value.span() };
                 }
                 (KeySegment::Key(text), DeValue::Array(array)) => {
-                    let is_it = |element: &str| element.eq_ignore_ascii_case(text);
-                    let element = array.iter().find(|element| element.get_ref().as_str().is_some_and(is_it));
+                    let element = array.iter().find(|element| {
+                        element.get_ref().as_str().is_some_and(|element| element.eq_ignore_ascii_case(text))
+                    });
                     let Some(element) = element else { break };
-                    here = element.get_ref();
+                    current = element.get_ref();
                     span = element.span();
                 }
                 (KeySegment::Index(index), DeValue::Array(array)) => {
                     let Some(element) = array.get(*index) else {
                         break;
                     };
-                    here = element.get_ref();
+                    current = element.get_ref();
                     span = element.span();
                 }
-                // One table where there could be an array of them.
+                // A single table may be written in place of an array of tables.
                 (KeySegment::Index(_), _) => {}
                 (KeySegment::Key(_), _) => break,
             }
         }
+
         span
     }
 }
 
+fn is_at_or_below(key_path: &KeyPath, ancestor: &KeyPath) -> bool {
+    key_path.steps().len() >= ancestor.steps().len() && ancestor.touches(key_path)
+}
+
+/// Whether the problem's line, or the table header above it, has a syntax error. `headers` has sorted line numbers.
+fn is_affected_by_syntax_error(problem: &Problem, headers: &[usize], syntax_errors: &BTreeMap<usize, Problem>) -> bool {
+    let header = headers[..headers.partition_point(|line| *line <= problem.line)].last();
+    syntax_errors.contains_key(&problem.line) || header.is_some_and(|line| syntax_errors.contains_key(line))
+}
+
+/// The part of a key-value pair that a problem points at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
     Key,
@@ -232,21 +271,21 @@ pub(super) enum Part {
 }
 
 /// The message prefix for keys that are valid but have no effect yet.
-pub(super) const NOT_YET: &str = "not supported yet: ";
+pub(super) const UNSUPPORTED_PREFIX: &str = "not supported yet: ";
 
 /// A table that is being read. It may be absent from the file.
 pub(super) struct Table<'r> {
     pub report: &'r Report<'r>,
-    pub place: KeyPath,
+    pub key_path: KeyPath,
     inner: Option<&'r DeTable<'r>>,
-    known: Vec<&'static str>,
+    known_keys: Vec<&'static str>,
     /// Whether keys may have any name.
-    is_open: Cell<bool>,
+    allows_any_key: Cell<bool>,
 }
 
 impl<'r> Table<'r> {
-    fn new(report: &'r Report<'r>, place: KeyPath, inner: Option<&'r DeTable<'r>>) -> Table<'r> {
-        Table { report, place, inner, known: Vec::new(), is_open: Cell::new(false) }
+    fn new(report: &'r Report<'r>, key_path: KeyPath, inner: Option<&'r DeTable<'r>>) -> Table<'r> {
+        Table { report, key_path, inner, known_keys: Vec::new(), allows_any_key: Cell::new(false) }
     }
 
     pub fn is_present(&self) -> bool {
@@ -255,11 +294,11 @@ impl<'r> Table<'r> {
 
     /// Returns the value of a key and marks the key as known.
     pub fn get(&mut self, key: &'static str) -> Option<Item<'r>> {
-        if !self.known.contains(&key) {
-            self.known.push(key);
+        if !self.known_keys.contains(&key) {
+            self.known_keys.push(key);
         }
         let value = self.inner?.get(key)?;
-        Some(Item { report: self.report, place: self.place.key(key), value: value.get_ref() })
+        Some(Item { report: self.report, key_path: self.key_path.key(key), value: value.get_ref() })
     }
 
     pub fn string(&mut self, key: &'static str) -> Option<&'r str> {
@@ -282,7 +321,7 @@ impl<'r> Table<'r> {
     pub fn table<T>(&mut self, key: &'static str, read: impl FnOnce(&mut Table<'r>) -> T) -> T {
         let item = self.get(key);
         let inner = item.and_then(|item| item.table());
-        let mut table = Table::new(self.report, self.place.key(key), inner);
+        let mut table = Table::new(self.report, self.key_path.key(key), inner);
         let value = read(&mut table);
         table.finish();
         value
@@ -293,47 +332,52 @@ impl<'r> Table<'r> {
         let Some(item) = self.get(key) else {
             return Vec::new();
         };
+
         let items = match item.value {
-            DeValue::Table(_) => vec![Item { place: item.place.index(0), ..item }],
+            DeValue::Table(_) => vec![Item { key_path: item.key_path.index(0), ..item }],
             _ => item.items(),
         };
+
         let mut values = Vec::new();
         for item in items {
             let Some(inner) = item.value.as_table() else {
-                let tables: Vec<&str> = self.place.steps().iter().filter_map(KeySegment::as_key).chain([key]).collect();
+                let tables: Vec<&str> =
+                    self.key_path.steps().iter().filter_map(KeySegment::as_key).chain([key]).collect();
                 let hint = format!("add a `[[{}]]` line, followed by its keys", tables.join("."));
-                item.mistyped("a table", Some(hint));
+                item.report_wrong_type("a table", Some(hint));
                 continue;
             };
             if !self.report.budget.charge(size_of::<T>()) {
                 break;
             }
 
-            let mut table = Table::new(self.report, item.place, Some(inner));
+            let mut table = Table::new(self.report, item.key_path, Some(inner));
             values.push(read(&mut table));
             table.finish();
         }
+
         values
     }
 
     /// All entries of a table with user-defined keys.
     pub fn entries(&self) -> Vec<(&'r str, Item<'r>)> {
-        self.is_open.set(true);
-        let all = self.inner.into_iter().flat_map(DeTable::iter);
-        all.map(|(key, value)| {
-            let place = self.place.key(key.get_ref().to_string());
-            (key.get_ref().as_ref(), Item { report: self.report, place, value: value.get_ref() })
-        })
-        .collect()
+        self.allows_any_key.set(true);
+        let entries = self.inner.into_iter().flat_map(DeTable::iter);
+        entries
+            .map(|(key, value)| {
+                let key_path = self.key_path.key(key.get_ref().to_string());
+                (key.get_ref().as_ref(), Item { report: self.report, key_path, value: value.get_ref() })
+            })
+            .collect()
     }
 
-    pub fn missing(&self, key: &'static str, message: &str, hint: &str) {
-        self.report.add(&self.place.key(key), Part::Key, Kind::Missing, message, Some(hint));
+    pub fn report_missing(&self, key: &'static str, message: &str, hint: &str) {
+        self.report.add(&self.key_path.key(key), Part::Key, Kind::Missing, message, Some(hint));
     }
 
     /// Reports the keys that no reader requested.
     pub fn finish(self) {
-        if self.is_open.get() {
+        if self.allows_any_key.get() {
             return;
         }
         for key in self.inner.into_iter().flat_map(DeTable::keys) {
@@ -341,29 +385,32 @@ impl<'r> Table<'r> {
             if self.report.is_full() {
                 return;
             }
-            if self.known.contains(&key) {
+            if self.known_keys.contains(&key) {
                 continue;
             }
+
             let unknown = format!("unknown key `{key}`");
             let (kind, message, hint) = match self.compose_key(key) {
                 Some(entry) if entry.fate == KeySupport::Absent => {
-                    (Kind::Unsupported, format!("{NOT_YET}`{key}`"), entry.hint())
+                    (Kind::Unsupported, format!("{UNSUPPORTED_PREFIX}`{key}`"), entry.hint())
                 }
-                Some(entry) => (Kind::UnknownKey, unknown, entry.hint().or_else(|| self.advice(key))),
-                None => (Kind::UnknownKey, unknown, self.advice(key)),
+                Some(entry) => (Kind::UnknownKey, unknown, entry.hint().or_else(|| self.unknown_key_hint(key))),
+                None => (Kind::UnknownKey, unknown, self.unknown_key_hint(key)),
             };
-            self.report.add(&self.place.key(key.to_owned()), Part::Key, kind, &message, hint.as_deref());
+
+            self.report.add(&self.key_path.key(key.to_owned()), Part::Key, kind, &message, hint.as_deref());
         }
     }
 
     /// The entry for `key` in the table of Compose keys.
     fn compose_key(&self, key: &str) -> Option<&'static Key> {
-        // There are no services in the cluster's own file.
-        let is_of_services = !self.place.steps().is_empty() || self.known.contains(&"service");
-        Counterpart::at(self.place.steps()).filter(|_| is_of_services)?.key(key)
+        // Compose keys do not apply to `cluster.toml`, which has no services.
+        let is_service_file = !self.key_path.steps().is_empty() || self.known_keys.contains(&"service");
+        Counterpart::at(self.key_path.steps()).filter(|_| is_service_file)?.key(key)
     }
 
-    fn advice(&self, key: &str) -> Option<String> {
+    /// Suggests the key or table that the user probably meant.
+    fn unknown_key_hint(&self, key: &str) -> Option<String> {
         /// Names that tools other than Compose use for Orca's keys.
         const ALIASES: [(&str, &str); 16] = [
             ("args", "command"),
@@ -383,8 +430,9 @@ impl<'r> Table<'r> {
             ("periodSeconds", "interval_secs"),
             ("ssl", "tls"),
         ];
+
         /// Keys that are often misplaced in the parent table.
-        const HOMES: [(&str, &str); 34] = [
+        const OWNING_TABLES: [(&str, &str); 34] = [
             ("strategy", "[service.deploy]"),
             ("max_surge", "[service.deploy]"),
             ("max_unavailable", "[service.deploy]"),
@@ -420,23 +468,28 @@ impl<'r> Table<'r> {
             ("index", "[update]"),
             ("otlp_endpoint", "[observability]"),
         ];
-        if let Some((_, ours)) = ALIASES.iter().find(|(theirs, ours)| *theirs == key && self.known.contains(ours)) {
-            return Some(format!("did you mean `{ours}`?"));
+
+        if let Some((_, orca_key)) =
+            ALIASES.iter().find(|(alias, orca_key)| *alias == key && self.known_keys.contains(orca_key))
+        {
+            return Some(format!("did you mean `{orca_key}`?"));
         }
-        if let Some(hint) = suggestion(key, self.known.iter().copied()) {
+
+        if let Some(hint) = suggestion(key, self.known_keys.iter().copied()) {
             return Some(hint);
         }
-        match self.place.steps() {
-            [] if self.known.contains(&"service") && key != "cluster" => {
+
+        match self.key_path.steps() {
+            [] if self.known_keys.contains(&"service") && key != "cluster" => {
                 Some("service keys belong under a `[[service]]` line".to_owned())
             }
             [] | [KeySegment::Key(_), KeySegment::Index(_)] => {
-                let (_, home) = HOMES.iter().find(|(theirs, _)| *theirs == key)?;
-                Some(format!("`{key}` belongs in `{home}`"))
+                let (_, table) = OWNING_TABLES.iter().find(|(name, _)| *name == key)?;
+                Some(format!("`{key}` belongs in `{table}`"))
             }
             _ => {
-                let known: Vec<String> = self.known.iter().map(|key| format!("`{key}`")).collect();
-                Some(format!("valid keys here: {}", known.join(", ")))
+                let known_keys: Vec<String> = self.known_keys.iter().map(|key| format!("`{key}`")).collect();
+                Some(format!("valid keys here: {}", known_keys.join(", ")))
             }
         }
     }
@@ -445,35 +498,35 @@ impl<'r> Table<'r> {
 /// A value with its key path.
 pub(super) struct Item<'r> {
     pub report: &'r Report<'r>,
-    pub place: KeyPath,
+    pub key_path: KeyPath,
     pub value: &'r DeValue<'r>,
 }
 
 impl<'r> Item<'r> {
     /// Reports a value that has the right type but is invalid.
-    pub fn wrong(&self, message: impl AsRef<str>, hint: Option<&str>) {
-        self.report.add(&self.place, Part::Value, Kind::Value, message.as_ref(), hint);
+    pub fn report_invalid(&self, message: impl AsRef<str>, hint: Option<&str>) {
+        self.report.add(&self.key_path, Part::Value, Kind::Value, message.as_ref(), hint);
     }
 
     /// Reports that the value conflicts with another setting.
-    pub fn conflict(&self, message: impl AsRef<str>, hint: &str) {
-        self.report.add(&self.place, Part::Key, Kind::Conflict, message.as_ref(), Some(hint));
+    pub fn report_conflict(&self, message: impl AsRef<str>, hint: &str) {
+        self.report.add(&self.key_path, Part::Key, Kind::Conflict, message.as_ref(), Some(hint));
     }
 
     /// Reports that the value is valid but would have no effect.
-    pub fn unsupported(&self, what: &str, meanwhile: &str) {
-        let message = format!("{NOT_YET}{what}");
-        self.report.add(&self.place, Part::Value, Kind::Unsupported, &message, Some(meanwhile));
+    pub fn report_unsupported(&self, feature: &str, workaround: &str) {
+        let message = format!("{UNSUPPORTED_PREFIX}{feature}");
+        self.report.add(&self.key_path, Part::Value, Kind::Unsupported, &message, Some(workaround));
     }
 
-    pub fn unsupported_key(&self, what: &str, meanwhile: &str) {
-        let message = format!("{NOT_YET}{what}");
-        self.report.add(&self.place, Part::Key, Kind::Unsupported, &message, Some(meanwhile));
+    pub fn report_unsupported_key(&self, feature: &str, workaround: &str) {
+        let message = format!("{UNSUPPORTED_PREFIX}{feature}");
+        self.report.add(&self.key_path, Part::Key, Kind::Unsupported, &message, Some(workaround));
     }
 
-    pub fn mistyped(&self, wanted: &str, hint: Option<String>) {
-        let message = format!("expected {wanted}, found {}", type_name(self.value));
-        self.report.add(&self.place, Part::Value, Kind::Type, &message, hint.as_deref());
+    pub fn report_wrong_type(&self, expected: &str, hint: Option<String>) {
+        let message = format!("expected {expected}, found {}", type_name(self.value));
+        self.report.add(&self.key_path, Part::Value, Kind::Type, &message, hint.as_deref());
     }
 
     pub fn string(&self) -> Option<&'r str> {
@@ -481,21 +534,21 @@ impl<'r> Item<'r> {
             return Some(text);
         }
         // No key expects "true" as a string.
-        self.mistyped("a string", self.in_quotes().filter(|_| !matches!(self.value, DeValue::Boolean(_))));
+        self.report_wrong_type("a string", self.quoting_hint().filter(|_| !matches!(self.value, DeValue::Boolean(_))));
         None
     }
 
     /// The contents of the file that this value names.
-    pub fn text_of_file(&self) -> Option<String> {
+    pub fn file_contents(&self) -> Option<String> {
         let path = self.string()?;
         if self.report.budget.is_exceeded() {
             return None;
         }
 
-        match (self.report.beside)(self.report.file, path) {
+        match (self.report.read_file)(self.report.file, path) {
             Ok(text) => self.report.budget.charge(text.len()).then_some(text),
             Err(error) => {
-                self.wrong(
+                self.report_invalid(
                     format!("`{path}` cannot be read: {error}"),
                     Some("the path is relative to the file that refers to it"),
                 );
@@ -509,11 +562,11 @@ impl<'r> Item<'r> {
         if let Some(text) = self.value.as_str() {
             return Some(text);
         }
-        self.mistyped("a string", self.in_quotes());
+        self.report_wrong_type("a string", self.quoting_hint());
         None
     }
 
-    fn in_quotes(&self) -> Option<String> {
+    fn quoting_hint(&self) -> Option<String> {
         scalar_text(self.value).map(|text| format!("write it in quotes: \"{text}\""))
     }
 
@@ -521,12 +574,13 @@ impl<'r> Item<'r> {
         if let Some(flag) = self.value.as_bool() {
             return Some(flag);
         }
+
         let hint = self.value.as_str().and_then(|text| match text.to_ascii_lowercase().as_str() {
             "true" | "yes" | "on" => Some("write it without quotes: true".to_owned()),
             "false" | "no" | "off" => Some("write it without quotes: false".to_owned()),
             _ => None,
         });
-        self.mistyped("true or false", hint);
+        self.report_wrong_type("true or false", hint);
         None
     }
 
@@ -534,7 +588,7 @@ impl<'r> Item<'r> {
         if let Some(table) = self.value.as_table() {
             return Some(table);
         }
-        self.mistyped("a table", None);
+        self.report_wrong_type("a table", None);
         None
     }
 
@@ -542,14 +596,14 @@ impl<'r> Item<'r> {
     pub fn count(&self) -> Option<u32> {
         let DeValue::Integer(number) = self.value else {
             let hint = self.value.as_str().and_then(|text| text.parse::<u32>().ok());
-            self.mistyped("a whole number", hint.map(|number| format!("write it without quotes: {number}")));
+            self.report_wrong_type("a whole number", hint.map(|number| format!("write it without quotes: {number}")));
             return None;
         };
         match i128::from_str_radix(number.as_str(), number.radix()).map(u32::try_from) {
             Ok(Ok(number)) => Some(number),
             Ok(Err(_)) | Err(_) => {
                 let sign = if number.as_str().starts_with('-') { "negative" } else { "too large" };
-                self.wrong(format!("the number is {sign}"), None);
+                self.report_invalid(format!("the number is {sign}"), None);
                 None
             }
         }
@@ -561,32 +615,34 @@ impl<'r> Item<'r> {
             DeValue::Integer(_) => return self.count().map(f64::from),
             DeValue::Float(number) => number.as_str().parse::<f64>().unwrap_or(f64::NAN),
             _ => {
-                self.mistyped("a number", None);
+                self.report_wrong_type("a number", None);
                 return None;
             }
         };
+
         if number >= 0.0 && number <= f64::from(u32::MAX) {
             return Some(number);
         }
-        self.wrong(if number < 0.0 { "the number is negative" } else { "the number is too large" }, None);
+
+        self.report_invalid(if number < 0.0 { "the number is negative" } else { "the number is too large" }, None);
         None
     }
 
     /// A duration in seconds, with millisecond precision.
     pub fn seconds(&self) -> Option<Duration> {
         if let Some(text) = self.value.as_str() {
-            let hint = seconds_of(text).map(|seconds| format!("write the number of seconds: {seconds}"));
-            self.mistyped("a number of seconds", hint);
+            let hint = parse_seconds(text).map(|seconds| format!("write the number of seconds: {seconds}"));
+            self.report_wrong_type("a number of seconds", hint);
             return None;
         }
         let millis = (self.number()? * 1000.0).round();
-        // In range: at most 2^32 seconds.
+        // The cast is safe, because the value is at most 2^32 seconds.
         Some(Duration::from_millis(millis as u64))
     }
 
     /// Reads this value, which must be a table.
     pub fn read_table<T>(&self, read: impl FnOnce(&mut Table<'r>) -> T) -> T {
-        let mut table = Table::new(self.report, self.place.clone(), self.value.as_table());
+        let mut table = Table::new(self.report, self.key_path.clone(), self.value.as_table());
         let value = read(&mut table);
         table.finish();
         value
@@ -596,21 +652,27 @@ impl<'r> Item<'r> {
     pub fn items(&self) -> Vec<Item<'r>> {
         let Some(array) = self.value.as_array() else {
             let text = scalar_text(self.value).or_else(|| self.value.as_str().map(str::to_owned));
-            self.mistyped("an array", text.map(|text| format!("write it in brackets: [\"{text}\"]")));
+            self.report_wrong_type("an array", text.map(|text| format!("write it in brackets: [\"{text}\"]")));
             return Vec::new();
         };
-        let element = |(at, value): (usize, &'r ::toml::Spanned<DeValue<'r>>)| Item {
-            report: self.report,
-            place: self.place.index(at),
-            value: value.get_ref(),
-        };
-        array.iter().enumerate().map(element).collect()
+        array
+            .iter()
+            .enumerate()
+            .map(|(position, value)| Item {
+                report: self.report,
+                key_path: self.key_path.index(position),
+                value: value.get_ref(),
+            })
+            .collect()
     }
 
     /// The arguments of a command. A single string is not split; the user must specify the boundaries.
     pub fn arguments(&self) -> Vec<(Item<'r>, &'r str)> {
         if let Some(text) = self.value.as_str() {
-            self.mistyped("an array", arguments_of(text).map(|list| format!("write each argument separately: {list}")));
+            self.report_wrong_type(
+                "an array",
+                format_argument_list(text).map(|list| format!("write each argument separately: {list}")),
+            );
             return Vec::new();
         }
         self.strings()
@@ -630,7 +692,7 @@ impl<'r> Item<'r> {
         match parse(self.string()?) {
             Ok(value) => Some(value),
             Err(error) => {
-                self.wrong(error.to_string(), hint);
+                self.report_invalid(error.to_string(), hint);
                 None
             }
         }
@@ -639,15 +701,16 @@ impl<'r> Item<'r> {
     /// A string that must be one of `words`.
     pub fn word(&self, words: &[&'static str]) -> Option<&'static str> {
         let Some(text) = self.value.as_str() else {
-            self.mistyped(&orca_model::spec::check::one_of(words), None);
+            self.report_wrong_type(&orca_model::spec::check::one_of(words), None);
             return None;
         };
         if let Some(word) = words.iter().find(|word| **word == text) {
             return Some(word);
         }
+
         let choices = orca_model::spec::check::one_of(words);
         let hint = suggestion(text, words.iter().copied());
-        self.wrong(format!("`{text}` is not {choices}"), hint.as_deref());
+        self.report_invalid(format!("`{text}` is not {choices}"), hint.as_deref());
         None
     }
 }
@@ -675,12 +738,13 @@ fn scalar_text(value: &DeValue<'_>) -> Option<String> {
 }
 
 /// Parses a duration in the format of other tools into seconds: `90s`, `1m30s`, `500ms`, `1.5h`.
-fn seconds_of(text: &str) -> Option<f64> {
+fn parse_seconds(text: &str) -> Option<f64> {
     let mut rest = text.trim();
     let mut sum = 0.0;
     if rest.is_empty() || rest.len() > 32 {
         return None;
     }
+
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let (number, after) = rest.split_at(digits);
@@ -697,12 +761,13 @@ fn seconds_of(text: &str) -> Option<f64> {
         sum += number.parse::<f64>().ok()? * millis;
         rest = after.trim_start();
     }
+
     Some(sum.round() / 1000.0)
 }
 
 /// Formats a command string as an argument list. It is split as in Compose, unless it needs a shell.
-fn arguments_of(text: &str) -> Option<String> {
-    const SHOWN_MAX: usize = 200;
+fn format_argument_list(text: &str) -> Option<String> {
+    const LIST_LENGTH_MAX: usize = 200;
     let needs_shell = text.contains(['|', '&', ';', '<', '>', '`', '*', '\n']) || text.contains("$(");
     let arguments = match needs_shell {
         true => vec!["sh".to_owned(), "-c".to_owned(), text.to_owned()],
@@ -710,10 +775,10 @@ fn arguments_of(text: &str) -> Option<String> {
     };
     let list: Vec<String> = arguments.iter().map(|argument| quoted(argument)).collect();
     let list = format!("[{}]", list.join(", "));
-    (!arguments.is_empty() && list.len() <= SHOWN_MAX).then_some(list)
+    (!arguments.is_empty() && list.len() <= LIST_LENGTH_MAX).then_some(list)
 }
 
-/// As a TOML string.
+/// Quotes text as a TOML string.
 fn quoted(text: &str) -> String {
     match text.contains(['"', '\\']) && !text.contains(['\'', '\n']) {
         true => format!("'{text}'"),

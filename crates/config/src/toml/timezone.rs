@@ -9,15 +9,17 @@ pub(super) fn apply<'a>(table: &mut Table<'_>, is_scheduled: bool, schedules: im
     let Some(item) = table.get("timezone") else { return };
     if !is_scheduled {
         let hint = "add a schedule, or remove this key; the time zone of a process is set by the variable `TZ`";
-        item.conflict("`timezone` applies to schedules, and there are none", hint);
+        item.report_conflict("`timezone` applies to schedules, and there are none", hint);
         return;
     }
+
     let Some(zone) = item.parse(cron::zone_name, Some("for example \"Europe/Berlin\" or \"America/New_York\"")) else {
         return;
     };
+
     for schedule in schedules {
         match cron::split_zone(schedule).0 {
-            Some(_) => item.conflict(format!("`{schedule}` already has a time zone"), "remove one of the two"),
+            Some(_) => item.report_conflict(format!("`{schedule}` already has a time zone"), "remove one of the two"),
             None => *schedule = cron::with_zone(schedule, zone),
         }
     }

@@ -5,9 +5,10 @@ use orca_model::resource::Memory;
 
 use super::table::{Item, Table};
 
-pub(super) fn amount(item: &Item<'_>) -> Option<Memory> {
+/// Reads a memory size with its unit, such as `"512Mi"`.
+pub(super) fn memory_size(item: &Item<'_>) -> Option<Memory> {
     if let DeValue::Integer(number) = item.value {
-        item.mistyped("an amount of memory", Some(format!("write it with a unit: \"{}Mi\"", number.as_str())));
+        item.report_wrong_type("an amount of memory", Some(format!("write it with a unit: \"{}Mi\"", number.as_str())));
         return None;
     }
     item.parse(str::parse, memory_hint(item.string()?).as_deref())
@@ -20,19 +21,21 @@ fn memory_hint(text: &str) -> Option<String> {
     if number.is_empty() {
         return Some("for example \"512Mi\"".to_owned());
     }
+
     let unit = match unit.trim().to_ascii_lowercase().as_str() {
         "k" | "kb" | "kib" | "ki" => "Ki",
         "" | "m" | "mb" | "mib" | "mi" => "Mi",
         "g" | "gb" | "gib" | "gi" => "Gi",
         "t" | "tb" | "tib" | "ti" => "Ti",
-        fraction if fraction.starts_with('.') => return smaller_unit(text),
+        fraction if fraction.starts_with('.') => return smaller_unit_hint(text),
         _ => return None,
     };
+
     Some(format!("write \"{number}{unit}\""))
 }
 
-/// An amount with a fraction, in the next smaller unit.
-fn smaller_unit(text: &str) -> Option<String> {
+/// Suggests the next smaller unit for a fractional size.
+fn smaller_unit_hint(text: &str) -> Option<String> {
     let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.')?;
     let (number, unit) = text.split_at(digits);
     let smaller = match unit.trim().chars().next()?.to_ascii_lowercase() {
@@ -41,10 +44,12 @@ fn smaller_unit(text: &str) -> Option<String> {
         't' => "Gi",
         _ => return None,
     };
-    let amount = (number.parse::<f64>().ok()? * 1024.0).round();
-    Some(format!("use a smaller unit: \"{amount}{smaller}\""))
+
+    let scaled = (number.parse::<f64>().ok()? * 1024.0).round();
+    Some(format!("use a smaller unit: \"{scaled}{smaller}\""))
 }
 
+/// Reads the command under `key`. The result is empty if the key is absent.
 pub(super) fn arguments(table: &mut Table<'_>, key: &'static str) -> Vec<String> {
     table.get(key).iter().flat_map(Item::arguments).map(|(_, text)| text.to_owned()).collect()
 }

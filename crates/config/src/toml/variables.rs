@@ -17,15 +17,19 @@ pub const FILE: &str = ".env";
 
 /// The variables that a service file references, with their values, for display in a plan.
 pub fn used(file: &SourceFile, variables: &str) -> BTreeMap<String, String> {
-    let is_used = |name: &str| ["}", ":-"].iter().any(|end| file.text.contains(&format!("${{{name}{end}")));
-    let known = env_file::assignments(variables).unwrap_or_default().into_iter();
-    known
-        .filter(|(name, value)| is_used(name) && !env_file::is_secret(name, value))
+    let assignments = env_file::assignments(variables).unwrap_or_default().into_iter();
+    assignments
+        .filter(|(name, value)| is_referenced(file, name) && !env_file::is_secret(name, value))
         .map(|(name, value)| (name.to_owned(), value))
         .collect()
 }
 
-/// A variable that must not be written out.
+/// Whether the file contains `${NAME}` or `${NAME:-default}`.
+fn is_referenced(file: &SourceFile, name: &str) -> bool {
+    ["}", ":-"].iter().any(|end| file.text.contains(&format!("${{{name}{end}")))
+}
+
+/// A reference to a variable that looks like a secret, and so must not be substituted.
 pub(super) struct Secret {
     pub name: String,
     pub span: Range<usize>,
@@ -33,18 +37,18 @@ pub(super) struct Secret {
 
 /// Substitutes variables in all strings below a value. References missing from `.env` are left unchanged: in a command
 /// the shell expands them, and elsewhere the key's reader rejects them.
-pub(super) fn fill_in(
+pub(super) fn substitute(
     value: &mut DeValue<'_>,
     span: Range<usize>,
-    known: &BTreeMap<&str, String>,
+    variables: &BTreeMap<&str, String>,
     is_command: bool,
     budget: &Budget,
 ) -> Vec<Secret> {
     match value {
-        DeValue::String(text) => match filled_in(text, known, is_command, budget) {
+        DeValue::String(text) => match substitute_text(text, variables, is_command, budget) {
             Ok(None) => Vec::new(),
-            Ok(Some(filled)) => {
-                *text = Cow::Owned(filled);
+            Ok(Some(substituted)) => {
+                *text = Cow::Owned(substituted);
                 Vec::new()
             }
             Err(name) => vec![Secret { name: name.to_owned(), span }],
@@ -53,7 +57,7 @@ pub(super) fn fill_in(
             .iter_mut()
             .flat_map(|element| {
                 let span = element.span();
-                fill_in(element.get_mut(), span, known, is_command, budget)
+                substitute(element.get_mut(), span, variables, is_command, budget)
             })
             .collect(),
         DeValue::Table(table) => table
@@ -61,8 +65,9 @@ pub(super) fn fill_in(
             // File contents may use `${…}` for their own purposes.
             .filter(|(key, _)| key.get_ref() != "content")
             .flat_map(|(key, value)| {
-                let (span, is_command) = (value.span(), ["command", "entrypoint", "exec"].contains(&&**key.get_ref()));
-                fill_in(value.get_mut(), span, known, is_command, budget)
+                let span = value.span();
+                let is_command = ["command", "entrypoint", "exec"].contains(&&**key.get_ref());
+                substitute(value.get_mut(), span, variables, is_command, budget)
             })
             .collect(),
         DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => Vec::new(),
@@ -71,18 +76,21 @@ pub(super) fn fill_in(
 
 /// The text with variables substituted, or `None` if it has none or exceeds the budget. The error is the name of a
 /// variable that looks like a secret.
-fn filled_in<'a>(
+fn substitute_text<'a>(
     text: &str,
-    known: &BTreeMap<&'a str, String>,
+    variables: &BTreeMap<&'a str, String>,
     is_command: bool,
     budget: &Budget,
 ) -> Result<Option<String>, &'a str> {
-    let (mut filled, mut rest, mut has_any) = (String::new(), text, false);
+    let mut substituted = String::new();
+    let mut rest = text;
+    let mut has_substituted = false;
+
     // The braces are searched in one pass. A search for each of many unclosed references would take quadratic time.
-    let mut braces = text.match_indices('}').map(|(at, _)| at).peekable();
-    while let Some(at) = rest.find("${") {
-        let (before, from) = rest.split_at(at);
-        let inner = &from[2..];
+    let mut braces = text.match_indices('}').map(|(offset, _)| offset).peekable();
+    while let Some(offset) = rest.find("${") {
+        let (before, reference) = rest.split_at(offset);
+        let inner = &reference[2..];
         let start = text.len() - inner.len();
         while braces.next_if(|brace| *brace < start).is_some() {}
         let Some(end) = braces.peek().map(|brace| brace - start) else { break };
@@ -91,32 +99,34 @@ fn filled_in<'a>(
         let (name, operator) = inner[..end].split_at(name_length);
         let default = operator.strip_prefix(":-");
         let is_variable = (operator.is_empty() || default.is_some()) && !before.ends_with('$') && is_secret_name(name);
-        let found = known.get_key_value(name).filter(|(_, value)| default.is_none() || !value.is_empty());
-        if is_variable && !budget.charge(found.map_or(0, |(_, value)| value.len())) {
+        let entry = variables.get_key_value(name).filter(|(_, value)| default.is_none() || !value.is_empty());
+        if is_variable && !budget.charge(entry.map_or(0, |(_, value)| value.len())) {
             return Ok(None);
         }
 
-        let value = match found {
+        let value = match entry {
             Some((name, value)) if is_variable && env_file::is_secret(name, value) => return Err(name),
             Some((_, value)) => Some(value.as_str()),
             // In a command, `${NAME:-…}` is left to the shell, which has variables that the file does not define.
-            None => default.filter(|_| !known.is_empty() && !is_command),
+            None => default.filter(|_| !variables.is_empty() && !is_command),
         };
-        filled.push_str(before);
+
+        substituted.push_str(before);
         match value.filter(|_| is_variable) {
             Some(value) => {
-                has_any = true;
-                filled.push_str(value);
+                has_substituted = true;
+                substituted.push_str(value);
                 rest = &inner[end + 1..];
             }
             None => {
-                filled.push_str("${");
+                substituted.push_str("${");
                 rest = inner;
             }
         }
     }
-    filled.push_str(rest);
-    Ok(has_any.then_some(filled))
+
+    substituted.push_str(rest);
+    Ok(has_substituted.then_some(substituted))
 }
 
 #[cfg(test)]
@@ -124,10 +134,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_are_filled_in_as_compose_does() {
-        let known = [("PORT", "80"), ("EMPTY", ""), ("DB_PASSWORD", "x")].map(|(name, value)| (name, value.to_owned()));
-        let known = BTreeMap::from(known);
+    fn variables_are_substituted_as_in_compose() {
+        let variables =
+            [("PORT", "80"), ("EMPTY", ""), ("DB_PASSWORD", "x")].map(|(name, value)| (name, value.to_owned()));
+        let variables = BTreeMap::from(variables);
         let budget = Budget::default();
+
         for (text, expected) in [
             ("a:${PORT}", Ok(Some("a:80"))),
             ("${PORT}${PORT:-1}", Ok(Some("8080"))),
@@ -137,11 +149,16 @@ mod tests {
             ("${HOME} ${secrets.A} $PORT $${PORT} ${PORT", Ok(None)),
             ("${DB_PASSWORD}", Err("DB_PASSWORD")),
         ] {
-            assert_eq!(filled_in(text, &known, false, &budget), expected.map(|text| text.map(str::to_owned)), "{text}");
+            assert_eq!(
+                substitute_text(text, &variables, false, &budget),
+                expected.map(|text| text.map(str::to_owned)),
+                "{text}"
+            );
         }
-        assert_eq!(filled_in("${PORT:-80}", &BTreeMap::new(), false, &budget), Ok(None));
+
+        assert_eq!(substitute_text("${PORT:-80}", &BTreeMap::new(), false, &budget), Ok(None));
         assert_eq!(
-            filled_in("app ${OTHER:-7} ${PORT}", &known, true, &budget),
+            substitute_text("app ${OTHER:-7} ${PORT}", &variables, true, &budget),
             Ok(Some("app ${OTHER:-7} 80".to_owned()))
         );
     }

@@ -2,14 +2,14 @@
 
 use expect_test::{Expect, expect, expect_file};
 use orca_config::toml;
-use orca_model::spec::{Service, Strategy};
+use orca_model::spec::{Service, Settings, Strategy};
 
 use crate::{file, label, project, rendered};
 
 const ALL: &str = include_str!("../fixtures/all.toml");
 
 #[test]
-fn every_key_of_today_is_read() {
+fn every_supported_key_is_read() {
     let project = project(ALL).unwrap_or_else(|problems| panic!("{}", rendered(ALL, &problems)));
     let json = serde_json::to_string_pretty(&project).expect("a project is JSON") + "\n";
     expect_file!["../fixtures/all.json"].assert_eq(&json);
@@ -17,21 +17,24 @@ fn every_key_of_today_is_read() {
 
 /// The key reference must be correct and complete.
 #[test]
-fn the_documents_are_files_that_are_read_and_name_every_key() {
+fn the_reference_files_are_valid_and_list_every_key() {
     const SERVICE: &str = include_str!("../../../../docs/service.toml");
     const CLUSTER: &str = include_str!("../../../../docs/cluster.toml");
+
     project(SERVICE).unwrap_or_else(|problems| panic!("{}", rendered(SERVICE, &problems)));
     toml::settings(&file(CLUSTER)).unwrap_or_else(|problems| panic!("{}", rendered(CLUSTER, &problems)));
+
     // A user-defined variable.
-    let left_out = ["\"discovery.type\""];
+    let omitted = ["\"discovery.type\""];
     let words: Vec<&str> = SERVICE.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).collect();
+
     for line in ALL.lines() {
         let key = match (line.split_once(" = "), line.trim_matches(['[', ']']).rsplit_once('.')) {
             (Some((key, _)), _) => key,
             (None, Some((_, table))) if line.starts_with('[') => table,
             _ => continue,
         };
-        assert!(words.contains(&key) || left_out.contains(&key), "docs/service.toml does not name `{key}`");
+        assert!(words.contains(&key) || omitted.contains(&key), "docs/service.toml does not name `{key}`");
     }
 }
 
@@ -41,40 +44,64 @@ fn service(text: &str) -> Service {
     project.services.into_values().next().expect("one service")
 }
 
-fn routes(text: &str, expect: Expect) {
+fn settings_allowing_outbound(entry: &str) -> Option<Settings> {
+    toml::settings(&file(&format!("[policy]\nallow_outbound = [\"{entry}\"]\n"))).ok()
+}
+
+fn first_service(text: &str) -> Service {
+    project(text).expect("it is valid").services.into_values().next().expect("one service")
+}
+
+fn module_with_limit(key: &str, value: &str) -> String {
+    format!("module = {{ path = \"a.wasm\", {key} = {value} }}")
+}
+
+fn assert_routes(text: &str, expect: Expect) {
     let service = service(text);
     let routes: Vec<String> = service.routes.iter().map(ToString::to_string).collect();
     expect.assert_eq(&routes.join(" "));
 }
 
+/// The host that the probes of a service send, and the main domain that it stores.
+fn probe_host_and_main_domain(domains: &str) -> (Option<String>, Option<String>) {
+    let service = service(&format!("image = \"nginx\"\nport = 80\n{domains}"));
+    (service.probe_host().map(str::to_owned), service.main_domain)
+}
+
+fn some_string(text: &str) -> Option<String> {
+    Some(text.to_owned())
+}
+
 #[test]
-fn routes_are_every_domain_with_every_path() {
+fn routes_are_the_product_of_domains_and_paths() {
     let image = "image = \"nginx\"\nport = 80\n";
-    routes(&format!("{image}domain = \"a.example.com\""), expect!["a.example.com/*"]);
-    routes(
+    assert_routes(&format!("{image}domain = \"a.example.com\""), expect!["a.example.com/*"]);
+
+    assert_routes(
         &format!("{image}domains = [\"a.example.com\", \"*.b.example.com\"]\nroutes = [\"/\", \"/x/*\", \"/y/\"]"),
         expect![
             "a.example.com/* a.example.com/x/* a.example.com/y/* *.b.example.com/* *.b.example.com/x/* *.b.example.com/y/*"
         ],
     );
-    routes(&format!("{image}routes = [\"/x\"]"), expect!["/x/*"]);
-    routes(image, expect![""]);
+
+    assert_routes(&format!("{image}routes = [\"/x\"]"), expect!["/x/*"]);
+    assert_routes(image, expect![""]);
 }
 
 #[test]
-fn a_module_serves_every_host_unless_it_says_otherwise() {
-    routes("module = \"./web.wasm\"", expect!["/*"]);
-    routes("module = \"web.wasm\"\ndomain = \"a.example.com\"", expect!["a.example.com/*"]);
-    routes("module = \"web.wasm\"\ntriggers = [\"http:/x/*\"]", expect!["/x/*"]);
-    routes("module = \"web.wasm\"\ntriggers = [\"cron:0 9 * * *\"]", expect![""]);
-    routes(
+fn a_module_serves_every_host_by_default() {
+    assert_routes("module = \"./web.wasm\"", expect!["/*"]);
+    assert_routes("module = \"web.wasm\"\ndomain = \"a.example.com\"", expect!["a.example.com/*"]);
+    assert_routes("module = \"web.wasm\"\ntriggers = [\"http:/x/*\"]", expect!["/x/*"]);
+    assert_routes("module = \"web.wasm\"\ntriggers = [\"cron:0 9 * * *\"]", expect![""]);
+    assert_routes(
         "module = \"web.wasm\"\ntriggers = [\"cron:0 9 * * *\"]\ndomain = \"a.example.com\"",
         expect!["a.example.com/*"],
     );
 }
 
 #[test]
-fn a_service_with_data_is_recreated_and_any_other_rolls() {
+fn the_default_strategy_is_recreate_with_a_writable_volume_and_otherwise_rolling() {
     assert_eq!(service("image = \"nginx\"").deploy.strategy, Strategy::Rolling);
     let volume = "image = \"redis\"\n[service.volume]\nname = \"data\"\npath = \"/data\"\n";
     assert_eq!(service(volume).deploy.strategy, Strategy::Recreate);
@@ -88,7 +115,7 @@ fn the_memory_of_a_module_is_the_memory_of_an_instance() {
 }
 
 #[test]
-fn health_is_both_probes_and_a_table_refines_one() {
+fn health_sets_both_probes_and_a_table_overrides_one() {
     let service =
         service("image = \"nginx\"\nport = 80\nhealth = \"/h\"\nliveness.interval_secs = 7\nreadiness.tcp = true");
     expect![[r#"
@@ -133,10 +160,10 @@ fn health_is_both_probes_and_a_table_refines_one() {
 }
 
 #[test]
-fn a_project_is_named_by_its_directory_or_by_itself() {
+fn the_project_key_overrides_the_default_name() {
     let text = "[[service]]\nname = \"web\"\nimage = \"nginx\"\n";
-    assert_eq!(project(text).expect("it is right").name, label("p"));
-    assert_eq!(project(&format!("project = \"shop\"\n{text}")).expect("it is right").name, label("shop"));
+    assert_eq!(project(text).expect("it is valid").name, label("p"));
+    assert_eq!(project(&format!("project = \"shop\"\n{text}")).expect("it is valid").name, label("shop"));
 }
 
 #[test]
@@ -145,6 +172,7 @@ fn settings_are_read() {
                 [network]\nservice_cidr = \"10.90.0.0/16\"\nxdp = \"off\"\n\
                 [policy]\nallow_host = [\"/srv/media\", \"network\"]\n\
                 [ai]\nendpoint = \"http://10.0.0.9:11434/v1\"\nmodel = \"small\"\nkey = \"${secrets.AI_KEY}\"\n";
+
     let settings = toml::settings(&file(text)).unwrap_or_else(|problems| panic!("{}", rendered(text, &problems)));
     expect![[r#"
         Settings {
@@ -191,6 +219,7 @@ fn settings_are_read() {
         }
     "#]]
     .assert_debug_eq(&settings);
+
     assert_eq!(toml::settings(&file("")), Ok(Default::default()));
 }
 
@@ -199,18 +228,20 @@ fn a_timezone_applies_to_every_schedule_of_its_table_and_needs_a_newer_cluster()
     use orca_model::command::requirement::spec as required;
     use orca_model::version::ClusterVersion;
 
-    let (zone, expected) = ("timezone = \"europe/berlin\"\n", "CRON_TZ=Europe/Berlin 0 3 * * *");
+    let zone = "timezone = \"europe/berlin\"\n";
+    let expected = "CRON_TZ=Europe/Berlin 0 3 * * *";
     let module = "[[service]]\nname = \"a\"\nmodule = \"a.wasm\"\ntriggers = [\"cron:0 3 * * *\"]\n";
     let job = "[[job]]\nname = \"a\"\nimage = \"a\"\nschedule = \"0 3 * * *\"\n";
-    let read = |text: &str| project(text).expect("it is valid").services.into_values().next().expect("one service");
+
     for text in [module, job] {
-        let zoned = read(&format!("{text}{zone}"));
+        let zoned = first_service(&format!("{text}{zone}"));
         assert_eq!(zoned.schedules[0].cron, expected);
         assert_eq!(required::service(&zoned).version, ClusterVersion::V2);
-        assert_eq!(required::service(&read(text)).version, ClusterVersion::V1);
+        assert_eq!(required::service(&first_service(text)).version, ClusterVersion::V1);
         assert!(project(&format!("{text}timezone = \"Berlin\"\n")).is_err());
         assert!(project(&format!("{}{zone}", text.replace("0 3 * * *", expected))).is_err(), "two zones");
     }
+
     assert!(project(&format!("[[service]]\nname = \"a\"\nimage = \"a\"\n{zone}")).is_err(), "no schedule");
 
     let text = format!("[backup]\nrepository = \"/mnt/a\"\nschedule = \"0 3 * * *\"\ndrill = \"0 3 * * *\"\n{zone}");
@@ -228,31 +259,30 @@ fn a_host_limit_is_checked_replaces_replicas_and_needs_a_newer_cluster() {
     let plain = service("module.path = \"a.wasm\"");
     assert_eq!(required::service(&plain).version, ClusterVersion::V1);
     assert_eq!(serde_json::to_value(&plain.limits).expect("it is JSON").get("host"), None);
+
     for (key, valid, invalid) in [
         ("max_resources", "1000000", "0"),
         ("max_call_size", "\"128Mi\"", "\"1Gi\""),
         ("max_header_size", "\"128Ki\"", "\"1Ki\""),
         ("max_random_size", "\"1Mi\"", "\"65Mi\""),
     ] {
-        let text = |value| format!("module = {{ path = \"a.wasm\", {key} = {value} }}");
-        let raised = service(&text(valid));
+        let raised = service(&module_with_limit(key, valid));
         assert_eq!(required::service(&raised).version, ClusterVersion::V2, "{key}");
         assert!(format!("{:?}", orca_model::spec::change::change(&plain, &raised)).contains(key), "{key}");
-        assert!(project(&format!("[[service]]\nname = \"a\"\n{}", text(invalid))).is_err(), "{key}");
+        assert!(project(&format!("[[service]]\nname = \"a\"\n{}", module_with_limit(key, invalid))).is_err(), "{key}");
     }
 }
 
 #[test]
 fn allow_outbound_lists_networks_and_needs_a_newer_cluster() {
-    let read = |entry: &str| toml::settings(&file(&format!("[policy]\nallow_outbound = [\"{entry}\"]\n"))).ok();
-    let settings = read("10.0.0.5").expect("it is valid");
+    let settings = settings_allowing_outbound("10.0.0.5").expect("it is valid");
     assert_eq!(
         orca_model::spec::change::settings(&Default::default(), &settings),
         ["allow_outbound 10.0.0.5/32 added"]
     );
     let required = orca_model::command::requirement::spec::settings(&settings);
     assert_eq!(required.version, orca_model::version::ClusterVersion::V2);
-    assert_eq!((read("10.0.0.5/8"), read("db.internal")), (None, None));
+    assert_eq!((settings_allowing_outbound("10.0.0.5/8"), settings_allowing_outbound("db.internal")), (None, None));
 }
 
 #[test]
@@ -267,22 +297,25 @@ fn xdp_is_stored_and_needs_a_newer_cluster_only_when_it_is_not_auto() {
 }
 
 #[test]
-fn probes_name_the_first_domain_that_is_written() {
-    let host = |domains: &str| {
-        let service = service(&format!("image = \"nginx\"\nport = 80\n{domains}"));
-        (service.probe_host().map(str::to_owned), service.main_domain)
-    };
-    let text = |text: &str| Some(text.to_owned());
-    assert_eq!(host("domain = \"Shop.example.com\""), (text("shop.example.com"), None));
-    assert_eq!(host("domains = [\"a.example.com\", \"b.example.com\"]"), (text("a.example.com"), None));
-    let www = text("www.example.com");
-    assert_eq!(host("domains = [\"*.example.com\", \"www.example.com\", \"a.example.com\"]"), (www.clone(), www));
-    assert_eq!(host("domain = \"*.example.com\""), (None, None));
-    assert_eq!(host("routes = [\"/*\"]"), (None, None));
+fn probes_use_the_first_domain_in_the_file() {
+    assert_eq!(probe_host_and_main_domain("domain = \"Shop.example.com\""), (some_string("shop.example.com"), None));
+    assert_eq!(
+        probe_host_and_main_domain("domains = [\"a.example.com\", \"b.example.com\"]"),
+        (some_string("a.example.com"), None)
+    );
+
+    let www = some_string("www.example.com");
+    assert_eq!(
+        probe_host_and_main_domain("domains = [\"*.example.com\", \"www.example.com\", \"a.example.com\"]"),
+        (www.clone(), www)
+    );
+
+    assert_eq!(probe_host_and_main_domain("domain = \"*.example.com\""), (None, None));
+    assert_eq!(probe_host_and_main_domain("routes = [\"/*\"]"), (None, None));
 }
 
 #[test]
-fn what_a_shell_is_given_is_left_to_the_shell() {
+fn shell_variables_in_a_command_are_not_expanded() {
     let service = service("image = \"a\"\ncommand = [\"sh\", \"-c\", \"run ${PORT:-80} $$ $${x} ${secrets.KEY}\"]");
     assert_eq!(service.command[2], "run ${PORT:-80} $$ $${x} ${secrets.KEY}");
     assert_eq!(service.secrets().into_iter().collect::<Vec<_>>(), ["KEY"]);

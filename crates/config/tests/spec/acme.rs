@@ -63,6 +63,9 @@ fn a_bad_value_is_reported_with_its_line_and_cause() {
         ("/usr/local/bin/hook", "hook", 20, "not an absolute path"),
     ] {
         let problems = toml::settings(&file(&VALID.replace(old, new))).expect_err(cause);
-        assert!(matches!(&problems[..], [one] if one.line == line && one.message.contains(cause)), "{problems:#?}");
+        assert!(
+            matches!(&problems[..], [problem] if problem.line == line && problem.message.contains(cause)),
+            "{problems:#?}"
+        );
     }
 }

@@ -34,6 +34,7 @@ fn a_job_reads_every_key_and_survives_encoding() {
         timeout_secs = 60
         "#,
     );
+
     let job = project.services.values().next().unwrap();
     let build = job.build.as_deref().unwrap();
     let repo = build.repo.as_ref().unwrap();

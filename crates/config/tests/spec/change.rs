@@ -13,9 +13,26 @@ fn service(text: &str) -> Service {
     project.services.into_values().next().expect("one service")
 }
 
+fn describe_settings_change(old: &str, new: &str) -> String {
+    let [old, new] = [old, new].map(|text| toml::settings(&file(&format!("[cluster]\n{text}"))).expect(text));
+    settings(&old, &new).join("; ")
+}
+
+/// A module whose digest is the given hex digit, repeated.
+fn module_service(path: &str, digest: &str) -> Service {
+    let mut service = service(&format!("module = \"{path}\""));
+    let orca_model::spec::Source::Module(module) = &mut service.source else { panic!("it is a module") };
+    module.digest = Some(digest.repeat(64));
+    service
+}
+
 fn check(old: &str, new: &str, expect: Expect) {
     let change = change(&service(old), &service(new));
-    let lines: Vec<String> = change.differences.iter().map(|d| format!("{:?}: {}\n", d.effect, d.what)).collect();
+    let lines: Vec<String> = change
+        .differences
+        .iter()
+        .map(|difference| format!("{:?}: {}\n", difference.effect, difference.description))
+        .collect();
     let verdict = if change.needs_new_replicas() { "new replicas" } else { "same replicas" };
     expect.assert_eq(&format!("{}{verdict}\n", lines.concat()));
 }
@@ -23,9 +40,10 @@ fn check(old: &str, new: &str, expect: Expect) {
 #[test]
 fn the_same_text_is_no_change() {
     let text = include_str!("../fixtures/all.toml");
-    let (one, other) = (project(text).expect("right"), project(text).expect("right"));
-    for (name, service) in &one.services {
-        assert!(change(service, &other.services[name]).is_nothing());
+    let first = project(text).expect("the fixture is valid");
+    let second = project(text).expect("the fixture is valid");
+    for (name, service) in &first.services {
+        assert!(change(service, &second.services[name]).is_nothing());
     }
 }
 
@@ -43,7 +61,7 @@ fn a_new_image_and_more_replicas_are_one_change() {
 }
 
 #[test]
-fn what_the_process_sees_needs_a_new_process() {
+fn changes_visible_to_the_process_need_new_replicas() {
     check(
         "image = \"a\"\nport = 80\nenv = { A = \"1\", B = \"${secrets.B}\", C = \"x\" }\n[service.volume]\nname = \"d\"\npath = \"/d\"",
         "image = \"a\"\nport = 81\ncommand = [\"run\", \"fast\"]\nprivileged = true\nenv = { A = \"2\", B = \"${secrets.B}\", D = \"x\" }\n\
@@ -65,7 +83,7 @@ fn what_the_process_sees_needs_a_new_process() {
 }
 
 #[test]
-fn what_is_around_the_process_does_not() {
+fn routing_probe_and_deploy_changes_keep_the_replicas() {
     check(
         "image = \"a\"\nport = 80\ndomain = \"a.example.com\"\nhealth = \"/h\"",
         "image = \"a\"\nport = 80\ndomain = \"b.example.com\"\nreplicas = 2\nresponse_timeout_secs = 300\nresponse_head_max = \"128Ki\"\nreadiness.tcp = true\nliveness.path = \"/h\"\n\
@@ -89,7 +107,7 @@ fn what_is_around_the_process_does_not() {
 }
 
 #[test]
-fn a_default_that_is_written_down_is_no_change() {
+fn an_explicit_default_is_no_change() {
     check(
         "image = \"a\"\nport = 80",
         "image = \"a\"\nport = 80\nresponse_timeout_secs = 60\nresponse_head_max = \"64Ki\"",
@@ -100,23 +118,17 @@ fn a_default_that_is_written_down_is_no_change() {
 }
 
 #[test]
-fn a_module_is_its_bytes() {
-    let with = |path: &str, digest: &str| {
-        let mut service = service(&format!("module = \"{path}\""));
-        let orca_model::spec::Source::Module(module) = &mut service.source else { panic!("it is a module") };
-        module.digest = Some(digest.repeat(64));
-        service
-    };
-    let moved = change(&with("./a.wasm", "0"), &with("./b.wasm", "0"));
+fn a_module_is_compared_by_content_not_by_path() {
+    let moved = change(&module_service("./a.wasm", "0"), &module_service("./b.wasm", "0"));
     assert!(!moved.needs_new_replicas());
     expect!["module ./a.wasm -> ./b.wasm"].assert_eq(&moved.describe().join("\n"));
-    let rebuilt = change(&with("./a.wasm", "0"), &with("./a.wasm", "1"));
+    let rebuilt = change(&module_service("./a.wasm", "0"), &module_service("./a.wasm", "1"));
     assert!(rebuilt.needs_new_replicas());
     expect!["module ./a.wasm content changed"].assert_eq(&rebuilt.describe().join("\n"));
 }
 
 #[test]
-fn limits_and_times_of_a_module_are_compared() {
+fn limits_and_schedules_of_a_module_are_compared() {
     check(
         "module.path = \"a.wasm\"\ntriggers = [\"cron:0 9 * * *\"]",
         "module = { path = \"a.wasm\", timeout_secs = 1, outbound = [\"x.example.com\"] }\ntriggers = [\"cron:0 8 * * *\"]\n\
@@ -143,7 +155,7 @@ fn limits_and_times_of_a_module_are_compared() {
 }
 
 #[test]
-fn an_init_is_another_process_and_what_probes_say_is_none() {
+fn init_needs_new_replicas_and_probe_requests_do_not() {
     check(
         "image = \"a\"",
         "image = \"a\"\ninit = false",
@@ -152,6 +164,7 @@ fn an_init_is_another_process_and_what_probes_say_is_none() {
         new replicas
     "#]],
     );
+
     check(
         "image = \"a\"\nport = 80\nhealth = \"/h\"\ndomain = \"a.example.com\"",
         "image = \"a\"\nport = 80\nhealth = \"/h\"\ndomains = [\"c.example.com\", \"a.example.com\"]",
@@ -161,6 +174,7 @@ fn an_init_is_another_process_and_what_probes_say_is_none() {
             same replicas
         "#]],
     );
+
     check(
         "image = \"a\"\nport = 80\nreadiness.path = \"/h\"",
         "image = \"a\"\nport = 80\nreadiness = { path = \"/h\", host = \"a.example.com\", headers = { X = \"${secrets.A}\" }, scheme = \"https\" }",
@@ -174,7 +188,7 @@ fn an_init_is_another_process_and_what_probes_say_is_none() {
 }
 
 #[test]
-fn another_edge_is_another_way_to_the_same_replicas() {
+fn proxy_changes_keep_the_replicas() {
     let old = r#"image = "a"
 port = 80
 domain = "example.com"
@@ -184,6 +198,7 @@ basic_auth = ["ann:${secrets.ANN}", "bob:${secrets.BOB}", "eve:${secrets.EVE}"]
 allow = ["10.0.0.0/8", "192.168.0.0/16"]
 hsts = "30d"
 tls = { cert = "${secrets.CERT}", key = "${secrets.KEY}" }"#;
+
     check(
         old,
         r#"image = "a"
@@ -225,10 +240,12 @@ rate_limit = { requests_per_second = 100 }"#,
             same replicas
         "#]],
     );
+
     let other_order = old.replace(
         r#"{ from = "/a", to = "/b" }, { from = "/c/*", to = "/d/*" }"#,
         r#"{ from = "/c/*", to = "/d/*" }, { from = "/a", to = "/b" }"#,
     );
+
     check(
         old,
         &other_order,
@@ -237,6 +254,7 @@ rate_limit = { requests_per_second = 100 }"#,
         same replicas
     "#]],
     );
+
     check(
         old,
         &old.replace("secrets.KEY", "secrets.KEY_2"),
@@ -248,21 +266,22 @@ rate_limit = { requests_per_second = 100 }"#,
 }
 
 #[test]
-fn other_settings_say_what_they_do() {
-    let said = |old: &str, new: &str| {
-        let [old, new] = [old, new].map(|text| toml::settings(&file(&format!("[cluster]\n{text}"))).expect(text));
-        settings(&old, &new).join("; ")
-    };
+fn settings_changes_describe_their_effects() {
     let email = "acme_email = \"ops@example.com\"\n";
     let staging = "acme_directory = \"https://acme-staging-v02.api.letsencrypt.org/directory\"\n";
+
     let lines = [
-        said("", email),
-        said(email, ""),
-        said(email, &format!("{email}{staging}domain = \"orca.example.com\"")),
-        said("", staging),
-        // The default value.
-        said(email, &format!("{email}acme_directory = \"https://acme-v02.api.letsencrypt.org/directory\"")),
+        describe_settings_change("", email),
+        describe_settings_change(email, ""),
+        describe_settings_change(email, &format!("{email}{staging}domain = \"orca.example.com\"")),
+        describe_settings_change("", staging),
+        // This directory is the default, so nothing changes.
+        describe_settings_change(
+            email,
+            &format!("{email}acme_directory = \"https://acme-v02.api.letsencrypt.org/directory\""),
+        ),
     ];
+
     expect![[r#"
         acme_email none -> ops@example.com; certificate issuance is enabled
         acme_email ops@example.com -> none; certificate issuance and renewal are disabled

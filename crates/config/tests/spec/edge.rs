@@ -15,48 +15,51 @@ fn service(keys: &str) -> Service {
 }
 
 #[track_caller]
-fn refused(text: &str, expect: Expect) {
+fn assert_refused(text: &str, expect: Expect) {
     match project(text) {
         Ok(project) => panic!("this is accepted: {project:?}"),
-        // One line per problem: the underlined text and the message.
+
         Err(problems) => {
-            let line = |problem: &orca_config::toml::Problem| {
-                let hint = problem.hint.as_deref().map(|hint| format!("\n    {hint}")).unwrap_or_default();
-                format!("`{}`: {}{hint}\n", &text[problem.span.clone()], problem.message)
-            };
-            expect.assert_eq(&problems.iter().map(line).collect::<String>());
+            expect.assert_eq(&problems.iter().map(|problem| format_problem(text, problem)).collect::<String>());
         }
     }
 }
 
-/// Mistakes in an otherwise valid service.
+/// The underlined text and the message on one line, and the hint on the next.
+fn format_problem(text: &str, problem: &orca_config::toml::Problem) -> String {
+    let hint = problem.hint.as_deref().map(|hint| format!("\n    {hint}")).unwrap_or_default();
+    format!("`{}`: {}{hint}\n", &text[problem.span.clone()], problem.message)
+}
+
+/// Checks the problems that these keys cause in an otherwise valid service.
 #[track_caller]
-fn wrong(keys: &str, expect: Expect) {
-    refused(&format!("{WEB}{keys}\n"), expect);
+fn assert_keys_refused(keys: &str, expect: Expect) {
+    assert_refused(&format!("{WEB}{keys}\n"), expect);
 }
 
 #[test]
-fn nothing_said_is_nothing_stored() {
-    let said = "protocol = \"http1\"\ntls = \"auto\"\ncompress = false\nsticky = \"off\"\nheaders = {}\n";
-    assert_eq!(service(said), service(""));
+fn default_proxy_settings_are_not_stored() {
+    let explicit_defaults = "protocol = \"http1\"\ntls = \"auto\"\ncompress = false\nsticky = \"off\"\nheaders = {}\n";
+    assert_eq!(service(explicit_defaults), service(""));
     assert_eq!(service("").edge, Edge::default());
     assert_eq!(serde_json::to_value(service("")).expect("JSON").get("edge"), None);
 }
 
 #[test]
-fn a_limit_allows_the_requests_of_one_second_at_once() {
+fn the_burst_defaults_to_the_requests_of_one_second() {
     let limit = service("rate_limit = { requests_per_second = 20 }").edge.rate_limit;
     assert_eq!(limit, Some(RateLimit { requests_per_second: 20, burst: 20 }));
 }
 
 #[test]
-fn a_host_that_is_redirected_is_one_of_the_service_and_never_the_one_that_probes_name() {
-    let routes = |service: &Service| service.routes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+fn a_redirected_host_is_routed_to_the_service_but_never_probed() {
     let www = "redirects = [{ from = \"WWW.example.com\", to = \"https://example.com/*\", status = 308 }]";
     let web = service(www);
-    assert_eq!(routes(&web), "example.com/* www.example.com/*");
+    let routes = web.routes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+    assert_eq!(routes, "example.com/* www.example.com/*");
     assert_eq!((web.probe_host(), web.edge.redirects[0].to.as_str()), (Some("example.com"), "https://example.com"));
-    // Also where it comes first, or is listed among the domains.
+
+    // Probes also skip a redirected host that sorts first, or that is listed in `domains`.
     let blog = service("redirects = { from = \"blog.example.com\", to = \"https://example.com/blog\" }");
     assert_eq!((blog.probe_host(), blog.main_domain.clone()), (Some("example.com"), None));
     let text = WEB.replace("domain = \"example.com\"", "domains = [\"www.example.com\", \"example.com\"]") + www;
@@ -65,12 +68,12 @@ fn a_host_that_is_redirected_is_one_of_the_service_and_never_the_one_that_probes
 }
 
 #[test]
-fn a_redirected_host_of_another_service_is_a_conflict_where_it_is_written() {
+fn redirecting_the_host_of_another_service_is_a_conflict() {
     let text = format!(
         "{WEB}[[service]]\nname = \"old\"\nimage = \"nginx\"\nport = 80\ndomain = \"old.example.com\"\n\
          redirects = [{{ from = \"example.com\", to = \"https://old.example.com\" }}]\n"
     );
-    refused(
+    assert_refused(
         &text,
         expect![[r#"
         `"example.com"`: `example.com/*` is already routed to `web`
@@ -80,8 +83,8 @@ fn a_redirected_host_of_another_service_is_a_conflict_where_it_is_written() {
 }
 
 #[test]
-fn words_that_other_proxies_have() {
-    wrong(
+fn values_in_the_syntax_of_other_proxies_are_refused() {
+    assert_keys_refused(
         "protocol = \"grpc\"\ntls = false\nsticky = true\ncompress = \"on\"\nhsts = 31536000\nmax_body = 10485760\nrate_limit = 50\nallow = \"10.0.0.0/8\"",
         expect![[r#"
             `"grpc"`: `grpc` is not one of "http1", "h2c", "https"
@@ -102,7 +105,7 @@ fn words_that_other_proxies_have() {
                 write it in brackets: ["10.0.0.0/8"]
         "#]],
     );
-    wrong(
+    assert_keys_refused(
         "tls = \"on\"\nhsts = \"12 months\"\nmax_body = \"50MB\"\nsticky = \"ip\"",
         expect![[r#"
             `"on"`: `on` is not one of "auto", "off"
@@ -114,8 +117,8 @@ fn words_that_other_proxies_have() {
 }
 
 #[test]
-fn a_certificate_that_is_no_secret() {
-    wrong(
+fn a_custom_certificate_needs_two_secret_references() {
+    assert_keys_refused(
         "tls = { cert = \"./cert.pem\", key = \"-----BEGIN PRIVATE KEY-----\" }",
         expect![[r#"
         `"./cert.pem"`: the certificate must be a secret
@@ -124,28 +127,30 @@ fn a_certificate_that_is_no_secret() {
             store it with `orca secrets set KEY < FILE.pem`, and write "${secrets.KEY}"
     "#]],
     );
-    wrong(
+
+    assert_keys_refused(
         "tls = { cert = \"${secrets.CERT}\" }\nhsts = \"1y\"",
         expect![[r#"
         `{ cert = "${secrets.CERT}" }`: a custom certificate needs `key`
             add `key = "${secrets.KEY}"`
     "#]],
     );
-    let own = service("tls = { cert = \"${secrets.CERT}\", key = \"${secrets.KEY}\" }");
-    assert!(matches!(own.edge.tls, Tls::Own { .. }));
-    assert_eq!(own.secrets().into_iter().collect::<Vec<_>>(), ["CERT", "KEY"]);
+
+    let custom = service("tls = { cert = \"${secrets.CERT}\", key = \"${secrets.KEY}\" }");
+    assert!(matches!(custom.edge.tls, Tls::Own { .. }));
+    assert_eq!(custom.secrets().into_iter().collect::<Vec<_>>(), ["CERT", "KEY"]);
 }
 
 #[test]
-fn browsers_that_are_told_of_https_that_is_not_there() {
-    wrong(
+fn hsts_needs_https_and_a_limited_duration() {
+    assert_keys_refused(
         "tls = \"off\"\nhsts = \"1y\"",
         expect![[r#"
         `"1y"`: HSTS requires HTTPS, which `tls = "off"` disables
             remove one of the two
     "#]],
     );
-    wrong(
+    assert_keys_refused(
         "hsts = \"10y\"",
         expect![[r#"
         `"10y"`: the HSTS duration can be at most 2 years
@@ -155,8 +160,8 @@ fn browsers_that_are_told_of_https_that_is_not_there() {
 }
 
 #[test]
-fn redirects_that_lead_nowhere() {
-    wrong(
+fn invalid_redirects_are_refused() {
+    assert_keys_refused(
         r#"redirects = [
     { from = "https://www.example.com/", to = "https://example.com" },
     { from = "*.example.com", to = "https://example.com" },
@@ -209,15 +214,16 @@ fn redirects_that_lead_nowhere() {
 }
 
 #[test]
-fn redirects_in_a_circle() {
-    wrong(
+fn redirect_loops_are_refused() {
+    assert_keys_refused(
         "redirects = [{ from = \"www.example.com\", to = \"https://www.example.com\" }]",
         expect![[r#"
         `"https://www.example.com"`: this redirect creates a loop
             redirect to a host or a path that is not itself redirected
     "#]],
     );
-    let circles = [
+
+    let loops = [
         r#"{ from = "/a", to = "/a?x=1" }"#,
         r#"{ from = "/a/*", to = "/a/*" }"#,
         r#"{ from = "/a", to = "https://EXAMPLE.com/a" }"#,
@@ -226,25 +232,27 @@ fn redirects_in_a_circle() {
         r#"{ from = "a.example.com", to = "http://b.example.com" }, { from = "b.example.com", to = "https://a.example.com/x" }"#,
         r#"{ from = "/*", to = "/x" }"#,
     ];
-    for circle in circles {
-        let problems = project(&format!("{WEB}redirects = [{circle}]\n")).expect_err(circle);
-        assert!(problems[0].message.ends_with("creates a loop"), "{circle}: {problems:?}");
+
+    for redirects in loops {
+        let problems = project(&format!("{WEB}redirects = [{redirects}]\n")).expect_err(redirects);
+        assert!(problems[0].message.ends_with("creates a loop"), "{redirects}: {problems:?}");
     }
-    for right in [
+
+    for valid in [
         r#"{ from = "/docs", to = "/docs/" }, { from = "/docs/", to = "/docs/index.html" }"#,
         r#"{ from = "/a/*", to = "https://other.example.com/a/*" }"#,
         r#"{ from = "/a/*", to = "https://example.com:3000/a/*" }"#,
         r#"{ from = "/*", to = "https://other.example.com" }"#,
-        // Below it may be another service.
+        // The longer prefix may be routed to another service.
         r#"{ from = "/api/*", to = "/api/v1/*" }"#,
     ] {
-        service(&format!("redirects = [{right}]\n"));
+        service(&format!("redirects = [{valid}]\n"));
     }
 }
 
 #[test]
-fn a_service_that_only_redirects() {
-    wrong(
+fn a_service_that_only_redirects_is_refused() {
+    assert_keys_refused(
         "redirects = [{ from = \"example.com\", to = \"https://other.example.com\" }]",
         expect![[r#"
         `[{ from = "example.com", to = "https://other.example.com" }]`: every domain of `web` is redirected, so it never receives a request
@@ -254,28 +262,31 @@ fn a_service_that_only_redirects() {
 }
 
 #[test]
-fn a_prefix_that_no_path_has() {
-    wrong(
+fn strip_prefix_must_match_a_routed_path() {
+    assert_keys_refused(
         "routes = [\"/api/*\"]\nstrip_prefix = \"/v1\"",
         expect![[r#"
         `"/v1"`: no path that is routed to `web` starts with `/v1`
             add "/v1/*" to `routes`, or correct the prefix
     "#]],
     );
-    wrong(
+
+    assert_keys_refused(
         "strip_prefix = \"/\"",
         expect![[r#"
         `"/"`: there is no prefix to strip: every path starts with `/`
             for example "/api"
     "#]],
     );
-    wrong(
+
+    assert_keys_refused(
         "strip_prefix = \"api\"",
         expect![[r#"
         `"api"`: a path must start with `/`
             for example "/api"
     "#]],
     );
+
     assert_eq!(
         service("routes = [\"/api/*\"]\nstrip_prefix = \"/api/v1/\"").edge.strip_prefix.as_deref(),
         Some("/api/v1")
@@ -283,8 +294,8 @@ fn a_prefix_that_no_path_has() {
 }
 
 #[test]
-fn headers_that_no_rule_can_change() {
-    wrong(
+fn invalid_header_rules_are_refused() {
+    assert_keys_refused(
         r#"[service.headers]
 request = { remove = ["Connection", "X Y", "x-a", "X-A", "X-Forwarded-For"], set = { Host = "a", X-B = "a\nb" }, add = { x-b = "1" } }
 response = { set = { Content-Length = "1", X-C = "${secrets.C}", X-D = 1, x-d = "2", X-E = "1", x-e = "2" } }
@@ -319,8 +330,8 @@ X-F = "1""#,
 }
 
 #[test]
-fn a_password_without_a_hash() {
-    wrong(
+fn basic_auth_needs_valid_users_and_password_hashes() {
+    assert_keys_refused(
         r#"basic_auth = ["ann:geheim", "bob", ":${secrets.A}", "${secrets.B}", "eve:${secrets.E}", "eve:${secrets.F}", "joe:$apr1$x$y", "kim:$2b$31$GhSLeVsXsxVkzOWSLMVsaO3KtIBOUQXCNXCHRTXIQ5iUpXZyTk9LK", "lee:${secrets.A", "mia:x"]"#,
         expect![[r#"
             `"ann:geheim"`: the password of `ann` is not hashed with bcrypt or argon2
@@ -341,19 +352,21 @@ fn a_password_without_a_hash() {
                 use the output of `htpasswd -nB mia` (package apache2-utils), or store the hash in a secret: "mia:${secrets.HASH}"
         "#]],
     );
-    wrong(
+
+    assert_keys_refused(
         "basic_auth = []",
         expect![[r#"
         `[]`: the list is empty
             remove it to allow all clients
     "#]],
     );
+
     service(r#"basic_auth = ["ann:$argon2id$v=19$m=19456,t=2,p=1$c29tZXNhbHQ$d2h5IHNob3VsZCBJIGtub3c"]"#);
 }
 
 #[test]
-fn networks_that_are_none() {
-    wrong(
+fn invalid_networks_are_refused() {
+    assert_keys_refused(
         "allow = [\"10.0.0.5/8\", \"10.0.0.0/8\", \"10.0.0.0/8\", \"example.com\"]\ndeny = [\"2001:db8::1/32\", \"10.0.0.1/40\"]",
         expect![[r#"
             `"10.0.0.5/8"`: `10.0.0.5/8` has host bits set, so it is not a network address
@@ -368,7 +381,7 @@ fn networks_that_are_none() {
                 for example "10.0.0.0/8", "203.0.113.7" or "2001:db8::/32"
         "#]],
     );
-    wrong(
+    assert_keys_refused(
         "allow = []",
         expect![[r#"
         `[]`: the list is empty
@@ -378,8 +391,8 @@ fn networks_that_are_none() {
 }
 
 #[test]
-fn limits_that_cannot_be() {
-    wrong(
+fn invalid_limits_are_refused() {
+    assert_keys_refused(
         "rate_limit = { requests_per_second = 0, burst = 2000000 }\nmax_body = \"0Mi\"",
         expect![[r#"
         `0`: 0 is out of range: 1 to 1000000
@@ -388,14 +401,16 @@ fn limits_that_cannot_be() {
             for example "50Mi"; to block clients, use `allow` and `deny`
     "#]],
     );
-    wrong(
+
+    assert_keys_refused(
         "rate_limit = { packets_per_second = 20000 }",
         expect![[r#"
             `packets_per_second`: this limit applies to the ports in `expose`, but there are none
                 remove it, or use `requests_per_second` to limit HTTP requests
         "#]],
     );
-    wrong(
+
+    assert_keys_refused(
         "rate_limit.rps = 5",
         expect![[r#"
         `rate_limit`: this limit has no `requests_per_second`
@@ -407,8 +422,8 @@ fn limits_that_cannot_be() {
 }
 
 #[test]
-fn an_edge_where_no_request_comes_from_outside() {
-    refused(
+fn proxy_settings_without_effect_are_refused() {
+    assert_refused(
         "[[service]]\nname = \"db\"\nimage = \"postgres\"\nport = 5432\nsticky = \"cookie\"\nrate_limit = { requests_per_second = 1 }\n",
         expect![[r#"
             `sticky`: `sticky` has no effect: no external requests are routed to `db`
@@ -417,25 +432,28 @@ fn an_edge_where_no_request_comes_from_outside() {
                 add a `domain` or `routes`, or remove this key
         "#]],
     );
-    refused(
+
+    assert_refused(
         "[[service]]\nname = \"fn\"\nmodule = \"./fn.wasm\"\nprotocol = \"h2c\"\n",
         expect![[r#"
         `protocol`: a module cannot have `protocol`
             remove it: Orca calls a module directly
     "#]],
     );
-    // Modules of the project may call it.
+
+    // `protocol` is valid without routes, because modules of the project may call the service.
     let text = "[[service]]\nname = \"rpc\"\nimage = \"rpc\"\nport = 50051\nprotocol = \"h2c\"\n";
     project(text).unwrap_or_else(|problems| panic!("{}", rendered(text, &problems)));
 }
 
 #[test]
-fn json_of_an_edge_that_no_file_could_mean_is_refused() {
+fn invalid_proxy_settings_in_json_are_refused() {
     let text = format!(
         "{WEB}redirects = [{{ from = \"www.example.com\", to = \"https://example.com\" }}]\nallow = [\"10.0.0.0/8\"]\n\
          headers.request.set = {{ X-A = \"1\" }}\nbasic_auth = [\"ann:${{secrets.A}}\"]\nstrip_prefix = \"/a\"\n"
     );
-    let right = serde_json::to_value(project(&text).expect("it is right")).expect("a project is JSON");
+
+    let valid = serde_json::to_value(project(&text).expect("it is valid")).expect("a project is JSON");
     for (pointer, expected, value) in [
         ("redirects/0/from", "not a host or a path", serde_json::json!({ "host": "other.example.com" })),
         ("redirects/0/from", "not a host or a path", serde_json::json!({ "prefix": "/a/" })),
@@ -445,7 +463,7 @@ fn json_of_an_edge_that_no_file_could_mean_is_refused() {
         ("basic_auth", "hash", serde_json::json!(["ann:secret"])),
         ("strip_prefix", "not a path prefix", serde_json::json!("/a/")),
     ] {
-        let mut json = right.clone();
+        let mut json = valid.clone();
         *json.pointer_mut(&format!("/services/web/edge/{pointer}")).expect(pointer) = value;
         let error = serde_json::from_value::<Project>(json).expect_err(pointer).to_string();
         assert!(error.contains(expected) && !error.contains("secret"), "{pointer}: {error}");

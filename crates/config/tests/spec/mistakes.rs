@@ -2,6 +2,7 @@
 
 use expect_test::{Expect, expect};
 use orca_config::toml;
+use orca_model::id::Label;
 
 use crate::{file, label, project, rendered};
 
@@ -14,13 +15,13 @@ fn check(text: &str, expect: Expect) {
     }
 }
 
-/// A mistake in an otherwise valid service.
+/// Checks the errors that these keys cause in an otherwise valid service.
 fn check_key(keys: &str, expect: Expect) {
     check(&format!("{WEB}{keys}\n"), expect);
 }
 
 #[test]
-fn a_key_that_does_not_exist() {
+fn a_misspelled_key() {
     check_key(
         "replica = 3",
         expect![[r#"
@@ -35,7 +36,7 @@ fn a_key_that_does_not_exist() {
 }
 
 #[test]
-fn a_key_by_its_name_elsewhere() {
+fn a_compose_key() {
     check_key(
         r#"environment = { A = "1" }"#,
         expect![[r#"
@@ -65,7 +66,7 @@ fn a_key_in_the_wrong_table() {
 }
 
 #[test]
-fn a_key_of_a_table_that_does_not_exist() {
+fn an_unknown_key_in_a_subtable() {
     check_key(
         "deploy.speed = 1",
         expect![[r#"
@@ -80,7 +81,7 @@ fn a_key_of_a_table_that_does_not_exist() {
 }
 
 #[test]
-fn a_number_for_a_text() {
+fn a_number_instead_of_a_string() {
     check_key(
         "domain = 80",
         expect![[r#"
@@ -95,7 +96,7 @@ fn a_number_for_a_text() {
 }
 
 #[test]
-fn a_text_for_a_number() {
+fn a_string_instead_of_a_number() {
     check_key(
         r#"replicas = "3""#,
         expect![[r#"
@@ -110,7 +111,7 @@ fn a_text_for_a_number() {
 }
 
 #[test]
-fn a_text_for_a_list() {
+fn a_string_instead_of_a_list() {
     check_key(
         r#"command = "serve""#,
         expect![[r#"
@@ -188,7 +189,7 @@ image = "nginx"
 }
 
 #[test]
-fn a_name_that_is_no_host_name() {
+fn a_name_that_is_not_a_host_name() {
     check(
         r#"[[service]]
 name = "My_Shop"
@@ -206,7 +207,7 @@ image = "nginx"
 }
 
 #[test]
-fn nothing_to_run() {
+fn no_image_or_module() {
     check(
         r#"[[service]]
 name = "web"
@@ -223,7 +224,7 @@ name = "web"
 }
 
 #[test]
-fn two_things_to_run() {
+fn both_an_image_and_a_module() {
     check(
         r#"[[service]]
 name = "web"
@@ -381,7 +382,7 @@ fn a_domain_that_is_not_ascii() {
 }
 
 #[test]
-fn any_domain() {
+fn a_bare_wildcard_domain() {
     check_key(
         r#"domain = "*""#,
         expect![[r#"
@@ -472,7 +473,7 @@ fn a_path_with_dots() {
 }
 
 #[test]
-fn a_list_of_nothing() {
+fn an_empty_list() {
     check_key(
         "domains = []\nroutes = []",
         expect![[r#"
@@ -568,7 +569,7 @@ fn cpu_as_kubernetes_writes_it() {
 }
 
 #[test]
-fn no_cpu_at_all() {
+fn zero_cpus() {
     check_key(
         "resources.cpu = 0",
         expect![[r#"
@@ -582,7 +583,7 @@ fn no_cpu_at_all() {
 }
 
 #[test]
-fn a_time_as_a_text() {
+fn a_duration_as_a_string() {
     check_key(
         r#"deploy.drain_timeout_secs = "5m""#,
         expect![[r#"
@@ -597,7 +598,7 @@ fn a_time_as_a_text() {
 }
 
 #[test]
-fn a_head_of_a_response_that_is_too_large_or_never_comes() {
+fn an_invalid_response_head_max() {
     check_key(
         "response_head_max = \"2Mi\"",
         expect![[r#"
@@ -608,6 +609,7 @@ fn a_head_of_a_response_that_is_too_large_or_never_comes() {
           |                     ^^^^^
     "#]],
     );
+
     check_key(
         "response_head_max = 65536",
         expect![[r#"
@@ -619,6 +621,7 @@ fn a_head_of_a_response_that_is_too_large_or_never_comes() {
           = hint: write it with a unit: "64Ki"
     "#]],
     );
+
     check(
         "[[service]]\nname = \"worker\"\nimage = \"busybox\"\nresponse_head_max = \"64Ki\"\n",
         expect![[r#"
@@ -630,6 +633,7 @@ fn a_head_of_a_response_that_is_too_large_or_never_comes() {
           = hint: add `port`, or remove this key
     "#]],
     );
+
     check(
         "[[service]]\nname = \"web\"\nmodule = \"./a.wasm\"\nresponse_head_max = \"64Ki\"\n",
         expect![[r#"
@@ -644,7 +648,7 @@ fn a_head_of_a_response_that_is_too_large_or_never_comes() {
 }
 
 #[test]
-fn a_response_that_may_take_too_long_or_never_comes() {
+fn an_invalid_response_timeout() {
     check_key(
         "response_timeout_secs = 7200",
         expect![[r#"
@@ -655,6 +659,7 @@ fn a_response_that_may_take_too_long_or_never_comes() {
               |                         ^^^^
         "#]],
     );
+
     check_key(
         "response_timeout_secs = \"5m\"",
         expect![[r#"
@@ -666,6 +671,7 @@ fn a_response_that_may_take_too_long_or_never_comes() {
               = hint: write the number of seconds: 300
         "#]],
     );
+
     check(
         "[[service]]\nname = \"worker\"\nimage = \"busybox\"\nresponse_timeout_secs = 90\n",
         expect![[r#"
@@ -677,6 +683,7 @@ fn a_response_that_may_take_too_long_or_never_comes() {
               = hint: add `port`, or remove this key
         "#]],
     );
+
     check(
         "[[service]]\nname = \"web\"\nmodule = \"./a.wasm\"\nresponse_timeout_secs = 90\n",
         expect![[r#"
@@ -691,7 +698,7 @@ fn a_response_that_may_take_too_long_or_never_comes() {
 }
 
 #[test]
-fn a_time_out_of_range() {
+fn a_duration_out_of_range() {
     check_key(
         "deploy.ready_timeout_secs = 86400",
         expect![[r#"
@@ -750,7 +757,7 @@ fn a_promotion_without_a_canary() {
 }
 
 #[test]
-fn a_promotion_that_nothing_could_earn() {
+fn auto_promote_out_of_range() {
     check_key(
         r#"domain = "example.com"
 deploy = { strategy = "canary", auto_promote = { after_secs = 0, success_rate = 100.5 } }"#,
@@ -786,7 +793,7 @@ fn a_canary_without_requests() {
 }
 
 #[test]
-fn a_canary_that_gets_everything() {
+fn a_canary_weight_out_of_range() {
     check_key(
         r#"domain = "example.com"
 deploy = { strategy = "canary", canary_weight = 100 }"#,
@@ -801,7 +808,7 @@ deploy = { strategy = "canary", canary_weight = 100 }"#,
 }
 
 #[test]
-fn no_replica_may_come_or_go() {
+fn zero_max_surge_and_max_unavailable() {
     check_key(
         "deploy = { max_surge = 0, max_unavailable = 0 }",
         expect![[r#"
@@ -816,7 +823,7 @@ fn no_replica_may_come_or_go() {
 }
 
 #[test]
-fn a_probe_of_nothing() {
+fn a_probe_without_a_check() {
     check_key(
         "liveness.interval_secs = 5",
         expect![[r#"
@@ -831,7 +838,7 @@ fn a_probe_of_nothing() {
 }
 
 #[test]
-fn a_probe_of_two_things() {
+fn a_probe_with_two_checks() {
     check_key(
         r#"liveness = { tcp = true, path = "/h" }"#,
         expect![[r#"
@@ -846,7 +853,7 @@ fn a_probe_of_two_things() {
 }
 
 #[test]
-fn a_probe_that_is_off() {
+fn a_probe_check_set_to_false() {
     check_key(
         "readiness.tcp = false",
         expect![[r#"
@@ -861,7 +868,7 @@ fn a_probe_that_is_off() {
 }
 
 #[test]
-fn a_probe_without_end() {
+fn probe_settings_out_of_range() {
     check_key(
         "readiness = { tcp = true, failure_threshold = 0, interval_secs = 0 }",
         expect![[r#"
@@ -881,7 +888,7 @@ fn a_probe_without_end() {
 }
 
 #[test]
-fn a_probe_of_an_empty_command() {
+fn a_probe_with_an_empty_command() {
     check_key(
         "liveness.exec = []",
         expect![[r#"
@@ -896,7 +903,7 @@ fn a_probe_of_an_empty_command() {
 }
 
 #[test]
-fn a_health_path_that_is_none() {
+fn an_invalid_health_path() {
     check_key(
         r#"health = "healthz""#,
         expect![[r#"
@@ -911,7 +918,7 @@ fn a_health_path_that_is_none() {
 }
 
 #[test]
-fn a_variable_that_cannot_be() {
+fn an_invalid_variable_name() {
     check_key(
         r#"env = { "A=B" = "1" }"#,
         expect![[r#"
@@ -941,7 +948,7 @@ fn a_number_as_a_variable() {
 }
 
 #[test]
-fn a_key_below_the_environment() {
+fn a_service_key_in_the_env_table() {
     check_key(
         r#"[service.env]
 A = "1"
@@ -958,7 +965,7 @@ replicas = 3"#,
 }
 
 #[test]
-fn a_reference_that_is_none() {
+fn an_invalid_secret_reference() {
     check_key(
         r#"env = { TOKEN = "${secret.TOKEN}" }"#,
         expect![[r#"
@@ -972,7 +979,7 @@ fn a_reference_that_is_none() {
 }
 
 #[test]
-fn a_reference_without_an_end() {
+fn an_unclosed_secret_reference() {
     check_key(
         r#"env = { TOKEN = "${secrets.TOKEN" }"#,
         expect![[r#"
@@ -986,7 +993,7 @@ fn a_reference_without_an_end() {
 }
 
 #[test]
-fn waiting_for_nobody() {
+fn a_dependency_on_an_unknown_service() {
     check_key(
         r#"depends_on = ["wep"]"#,
         expect![[r#"
@@ -1001,7 +1008,7 @@ fn waiting_for_nobody() {
 }
 
 #[test]
-fn waiting_for_itself() {
+fn a_dependency_on_itself() {
     check_key(
         r#"depends_on = ["web"]"#,
         expect![[r#"
@@ -1015,7 +1022,7 @@ fn waiting_for_itself() {
 }
 
 #[test]
-fn waiting_in_a_circle() {
+fn a_dependency_cycle() {
     check(
         r#"[[service]]
 name = "api"
@@ -1044,7 +1051,7 @@ depends_on = ["api"]
 }
 
 #[test]
-fn two_services_of_one_name() {
+fn two_services_with_the_same_name() {
     check(
         r#"[[service]]
 name = "web"
@@ -1066,7 +1073,7 @@ image = "caddy"
 }
 
 #[test]
-fn two_services_at_one_address() {
+fn two_services_with_the_same_route() {
     check(
         r#"[[service]]
 name = "web"
@@ -1196,7 +1203,7 @@ fn a_volume_with_two_sources() {
 }
 
 #[test]
-fn a_volume_without_anything() {
+fn an_empty_volume_table() {
     check_key(
         "volume = {}",
         expect![[r#"
@@ -1218,7 +1225,7 @@ fn a_volume_without_anything() {
 }
 
 #[test]
-fn a_host_path_that_climbs() {
+fn a_host_path_with_a_parent_segment() {
     check_key(
         r#"volume = { host = "/srv/../etc", path = "/data" }"#,
         expect![[r#"
@@ -1233,7 +1240,7 @@ fn a_host_path_that_climbs() {
 }
 
 #[test]
-fn a_volume_in_the_way_of_the_system() {
+fn a_volume_at_a_system_path() {
     check_key(
         r#"volume = { name = "a", path = "/proc/x" }"#,
         expect![[r#"
@@ -1248,7 +1255,7 @@ fn a_volume_in_the_way_of_the_system() {
 }
 
 #[test]
-fn data_that_two_replicas_hold() {
+fn a_volume_shared_by_two_replicas() {
     check_key(
         r#"replicas = 2
 volume = { name = "a", path = "/data" }"#,
@@ -1264,7 +1271,7 @@ volume = { name = "a", path = "/data" }"#,
 }
 
 #[test]
-fn data_that_old_and_new_hold() {
+fn a_volume_shared_by_two_revisions() {
     check_key(
         r#"deploy.strategy = "rolling"
 volume = { name = "a", path = "/data" }"#,
@@ -1280,7 +1287,7 @@ volume = { name = "a", path = "/data" }"#,
 }
 
 #[test]
-fn a_port_of_the_host_that_old_and_new_have() {
+fn a_host_port_shared_by_two_revisions() {
     check_key(
         r#"network = "host"
 deploy.strategy = "canary"
@@ -1297,7 +1304,7 @@ routes = ["/*"]"#,
 }
 
 #[test]
-fn what_a_module_cannot_have() {
+fn container_keys_on_a_module() {
     check(
         r#"[[service]]
 name = "fn"
@@ -1340,7 +1347,7 @@ secrets_as = "files"
 }
 
 #[test]
-fn a_trigger_that_is_none() {
+fn an_invalid_trigger() {
     check(
         r#"[[service]]
 name = "fn"
@@ -1378,7 +1385,7 @@ triggers = ["cron:0 0 9 * * *"]
 }
 
 #[test]
-fn a_schedule_that_never_is() {
+fn an_invalid_schedule() {
     check(
         r#"[[service]]
 name = "fn"
@@ -1412,7 +1419,7 @@ fn a_container_with_triggers() {
 }
 
 #[test]
-fn an_address_that_a_module_may_reach_and_is_none() {
+fn an_invalid_outbound_host() {
     check(
         r#"[[service]]
 name = "fn"
@@ -1451,7 +1458,7 @@ fn a_registry_without_a_password() {
 }
 
 #[test]
-fn another_network() {
+fn an_unknown_network() {
     check_key(
         r#"network = "bridge""#,
         expect![[r#"
@@ -1465,7 +1472,7 @@ fn another_network() {
 }
 
 #[test]
-fn a_node_that_is_no_name() {
+fn an_invalid_node_name() {
     check_key(
         r#"placement = { node = "n 1", labels = { zone = "" } }"#,
         expect![[r#"
@@ -1486,7 +1493,7 @@ fn a_node_that_is_no_name() {
 }
 
 #[test]
-fn a_table_where_there_are_many() {
+fn a_table_instead_of_an_array_of_tables() {
     check(
         r#"[service]
 name = "web"
@@ -1662,7 +1669,7 @@ fn a_tab_and_a_wide_letter_before_the_mistake() {
 }
 
 #[test]
-fn fifteen_mistakes_at_once() {
+fn fifteen_mistakes_in_one_file() {
     check(
         include_str!("../fixtures/mistakes.toml"),
         expect![[r#"
@@ -1992,7 +1999,7 @@ rate_limit = { packets_per_second = 0 }
 
 /// These are recognized and rejected by name, with a workaround.
 #[test]
-fn what_a_later_version_will_do() {
+fn unsupported_keys() {
     let text = r#"
 [[service]]
 name = "a"
@@ -2056,7 +2063,7 @@ template = "postgres"
 }
 
 #[test]
-fn what_a_later_version_will_do_in_a_wrong_form() {
+fn unsupported_keys_with_invalid_values() {
     check_key(
         "build = { repo = \"x\", path = \".\" }",
         expect![[r#"
@@ -2083,8 +2090,12 @@ fn check_settings(text: &str, expect: Expect) {
     }
 }
 
+fn named_file(name: &str, text: &str) -> (toml::SourceFile, Label) {
+    (toml::SourceFile { name: name.to_owned(), ..file(text) }, label("p"))
+}
+
 #[test]
-fn settings_that_cannot_be() {
+fn invalid_settings() {
     check_settings(
         r#"log_level = "info"
 [cluster]
@@ -2172,7 +2183,7 @@ allow_hosts = []
 }
 
 #[test]
-fn settings_of_a_later_version() {
+fn unsupported_settings() {
     check_settings(
         r#"[cluster]
 name = "prod"
@@ -2295,18 +2306,19 @@ prune = true
 }
 
 #[test]
-fn two_files_that_claim_one_address() {
-    let of = |name: &str, text: &str| (toml::SourceFile { name: name.to_owned(), ..file(text) }, label("p"));
+fn two_files_with_the_same_route() {
     let web = format!("project = \"shop\"\n{WEB}domain = \"example.com\"\n");
     let api = format!("{WEB}domains = [\"a.example.com\", \"example.com\"]\n");
     let blog = format!("{WEB}\n");
-    let files = [of("shop.toml", &web), of("api.toml", &api), of("blog.toml", &blog)];
+    let files = [named_file("shop.toml", &web), named_file("api.toml", &api), named_file("blog.toml", &blog)];
     let problems = toml::projects(&files, &|_, _| Err(toml::FileReadError::Absent)).expect_err("they collide");
+
     let shown: Vec<String> = problems
         .iter()
         .filter_map(|problem| files.iter().find(|(file, _)| file.name == problem.file).map(|(file, _)| (problem, file)))
         .map(|(problem, file)| toml::render(problem, &file.text, false))
         .collect();
+
     expect![[r#"
         error: `example.com/*` is already routed to `shop/web` (shop.toml:6)
          --> api.toml:5:29
@@ -2326,10 +2338,11 @@ fn two_files_that_claim_one_address() {
 }
 
 #[test]
-fn colours_are_for_terminals() {
+fn a_problem_in_colour_and_on_one_line() {
     let text = "[[service]]\nname = \"a\"\nimage = 5\n";
     let problems = project(text).expect_err("an image is a string");
     let shown = toml::render(&problems[0], text, true);
+
     expect![[r#"
         ESC[1;31merrorESC[0mESC[1m: expected a string, found a whole numberESC[0m
          ESC[1;34m-->ESC[0m service.toml:3:9
@@ -2339,6 +2352,7 @@ fn colours_are_for_terminals() {
           ESC[1;34m=ESC[0m ESC[1;36mhintESC[0m: write it in quotes: "5"
     "#]]
     .assert_eq(&shown.replace('\x1b', "ESC"));
+
     let one_line = problems[0].to_string();
     expect![[r#"service.toml:3:9: expected a string, found a whole number (write it in quotes: "5")"#]]
         .assert_eq(&one_line);
@@ -2540,6 +2554,7 @@ target = "/data""#,
                = hint: set `path = "/data"`, the mount point in the container
         "#]],
     );
+
     check(
         "[services.web]\nimage = \"nginx\"\nports = [\"8080:80\"]\n[x-common]\na = 1\n[volumes.data]\n",
         expect![[r#"
@@ -2572,6 +2587,7 @@ target = "/data""#,
               = hint: add a `[[service.volume]]` table with `name = "data"` and `path = "/data"`; for a host directory, use `host = "/srv/data"` instead of `name`
         "#]],
     );
+
     check(
         "[[service]]\nname = \"web\"\nbuild = \".\"\nport = \"8080:80/tcp\"\ndomain = [\"a.test\"]\nprivileged = \"yes\"\nvolume = [\"data:/data\"]\n",
         expect![[r#"
@@ -2604,6 +2620,7 @@ target = "/data""#,
               = hint: add a `[[service.volume]]` line, followed by its keys
         "#]],
     );
+
     check(
         &WEB.replace("\"web\"", "true"),
         expect![[r#"
@@ -2638,6 +2655,7 @@ path = "/y""#,
                = hint: use an absolute host path: "/srv/media"
         "#]],
     );
+
     check_key(
         r#"volume = [5, { name = "ok" }, { name = "data", path = "/a" }, { host = "/srv", path = "/a" }, { name = "x", path = "/proc" }]"#,
         expect![[r#"
@@ -2669,6 +2687,7 @@ path = "/y""#,
               = hint: for example "/data"
         "#]],
     );
+
     check(
         r#"service = [{ name = "a", image = "a:1", volume = [{ path = "/x" }, { name = "data", path = "/data" }] }, 5, { name = "b", image = "b:1", volume = [{ name = "d" }, { name = "data", path = "/data" }], port = 0 }]"#,
         expect![[r#"
@@ -2703,7 +2722,7 @@ path = "/y""#,
 }
 
 #[test]
-fn a_secret_where_none_is_filled_in() {
+fn a_secret_in_a_key_without_substitution() {
     check_key(
         "domain = \"${secrets.HOST}.example.com\"\nhealth = \"/up?${secrets.KEY}\"",
         expect![[r#"
@@ -2722,6 +2741,7 @@ fn a_secret_where_none_is_filled_in() {
               = hint: use secrets in `env`, `command`, `entrypoint`, `file`, `registry`, `tls` and `basic_auth`, and in `exec` and `headers` of a probe
         "#]],
     );
+
     check(
         "[[service]]\nname = \"web\"\nimage = \"app:${secrets.TAG}\"\nvolume = [{ name = \"a\", path = \"/${secrets.A}\" }]\nplacement.labels = { zone = \"${secrets.Z}\" }\n",
         expect![[r#"
@@ -2747,6 +2767,7 @@ fn a_secret_where_none_is_filled_in() {
               = hint: use secrets in `env`, `command`, `entrypoint`, `file`, `registry`, `tls` and `basic_auth`, and in `exec` and `headers` of a probe
         "#]],
     );
+
     check_key(
         "liveness = { path = \"/\", host = \"${secrets.H}\" }\nroutes = [\"/*\", \"/${secrets.R}/*\"]",
         expect![[r#"
@@ -2768,7 +2789,7 @@ fn a_secret_where_none_is_filled_in() {
 }
 
 #[test]
-fn a_secret_in_a_command_that_is_not_one() {
+fn an_invalid_secret_reference_in_a_command() {
     check_key(
         "command = [\"app\", \"${secrets.A-B}\"]\nreadiness.exec = [\"check\", \"${secrets.A\"]",
         expect![[r#"
@@ -2790,7 +2811,7 @@ fn a_secret_in_a_command_that_is_not_one() {
 }
 
 #[test]
-fn a_secret_that_docker_would_show_though_it_is_to_be_a_file() {
+fn a_secret_visible_in_docker_despite_secrets_as_files() {
     check_key(
         "secrets_as = \"files\"\ncommand = [\"app\", \"${secrets.A}\"]\nreadiness.exec = [\"check\", \"${secrets.A}\"]",
         expect![[r#"
@@ -2812,7 +2833,7 @@ fn a_secret_that_docker_would_show_though_it_is_to_be_a_file() {
 }
 
 #[test]
-fn a_host_or_a_header_that_no_probe_can_send() {
+fn an_invalid_probe_host_or_header() {
     check_key(
         "liveness = { tcp = true, host = \"a.example.com\", scheme = \"https\" }",
         expect![[r#"
@@ -2831,6 +2852,7 @@ fn a_host_or_a_header_that_no_probe_can_send() {
           = hint: remove it, or add `path`
     "#]],
     );
+
     check_key(
         "health = \"/up\"\nreadiness = { host = \"http://a.example.com\", scheme = \"tls\" }",
         expect![[r#"
@@ -2848,6 +2870,7 @@ fn a_host_or_a_header_that_no_probe_can_send() {
           |                                                       ^^^^^
     "#]],
     );
+
     check_key(
         "health = \"/up\"\n[service.readiness.headers]\nHost = \"a.example.com\"\n\"X Y\" = \"1\"\nTransfer-Encoding = \"chunked\"\nX-Lines = \"a\\nb\"",
         expect![[r#"
@@ -2883,7 +2906,7 @@ fn a_host_or_a_header_that_no_probe_can_send() {
 }
 
 #[test]
-fn a_variable_that_no_process_can_be_given() {
+fn an_oversized_variable() {
     let long = "x".repeat((128 << 10) - 5);
     assert!(project(&format!("{WEB}env.BIG = \"{long}\"\n")).is_ok());
     let problems = project(&format!("{WEB}env.BIG = \"{long}x\"\n")).expect_err("it is too long");
@@ -2891,7 +2914,7 @@ fn a_variable_that_no_process_can_be_given() {
 }
 
 #[test]
-fn a_schedule_that_never_comes() {
+fn a_schedule_that_is_never_due() {
     for cron in ["0 0 29 2 *", "0 0 29 2 1", "0 0 31 1,2 *", "0 0 * 2 MON#5", "*/5 * * * *", "0 0 L 2 *"] {
         assert!(
             project(&format!("[[service]]\nname = \"job\"\nmodule = \"./a.wasm\"\ntriggers = [\"cron:{cron}\"]\n"))
@@ -2920,7 +2943,7 @@ fn a_schedule_that_never_comes() {
 }
 
 #[test]
-fn an_init_of_a_module() {
+fn init_on_a_module() {
     check(
         "[[service]]\nname = \"web\"\nmodule = \"./a.wasm\"\ninit = true\n",
         expect![[r#"
@@ -2947,7 +2970,7 @@ fn an_init_of_a_module() {
 
 /// Nodes would reject the path at every start, so the same rule is checked before anything is sent.
 #[test]
-fn a_path_of_the_host_that_can_never_be_mounted() {
+fn a_forbidden_host_path() {
     check_key(
         r#"[[service.volume]]
 host = "/etc/ssl/certs"

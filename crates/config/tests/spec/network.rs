@@ -18,7 +18,7 @@ fn web(keys: &str) -> Service {
 }
 
 #[track_caller]
-fn assert_only(problems: &[toml::Problem], line: usize, message: &str) {
+fn assert_only_problem(problems: &[toml::Problem], line: usize, message: &str) {
     let [problem] = problems else { panic!("{problems:#?}") };
     assert!(problem.line == line && problem.message.contains(message), "{problem:#?}");
 }
@@ -27,6 +27,7 @@ fn assert_only(problems: &[toml::Problem], line: usize, message: &str) {
 fn only_values_other_than_the_defaults_are_stored_and_need_a_newer_cluster() {
     let defaults = "tunnel = \"wireguard\"\ntunnel_port = 6885\ncontainer_cidr = \"10.224.0.0/11\"";
     assert_eq!(settings(defaults).expect("it is valid"), Settings::default());
+
     for keys in
         ["tunnel = \"vxlan\"", "tunnel_port = 4789", "container_cidr = \"10.96.0.0/11\"", "connections_per_second = 50"]
     {
@@ -49,13 +50,14 @@ fn an_invalid_setting_is_reported_at_its_line() {
         ("container_cidr = \"10.192.0.0/11\"", "overlaps `service_cidr` (10.212.0.0/16)"),
         ("container_cidr = \"10.224.0.0/11\"\nservice_cidr = \"10.230.0.0/16\"", "overlaps `service_cidr`"),
     ] {
-        assert_only(&settings(keys).expect_err(keys), 2, message);
+        assert_only_problem(&settings(keys).expect_err(keys), 2, message);
     }
 }
 
 #[test]
 fn changing_aliases_replaces_no_replica() {
-    let (old, new) = (web(""), web("aliases = [\"www\"]"));
+    let old = web("");
+    let new = web("aliases = [\"www\"]");
     let change = change(&old, &new);
     assert_eq!(change.describe(), ["alias www added"]);
     assert!(change.has(Effect::Reroute) && !change.needs_new_replicas());
@@ -77,6 +79,6 @@ fn an_invalid_or_taken_alias_is_reported_at_its_line() {
         ("db.local", "already an alias of `db`"),
     ] {
         let text = format!("{OTHERS}[[service]]\nname = \"web\"\nimage = \"a\"\naliases = [\"www\",\n\"{alias}\"]\n");
-        assert_only(&project(&text).expect_err(alias), 12, message);
+        assert_only_problem(&project(&text).expect_err(alias), 12, message);
     }
 }

@@ -10,9 +10,9 @@ use crate::{file, label, project};
 const FIXTURES: [&str; 2] = [include_str!("../fixtures/all.toml"), include_str!("../fixtures/mistakes.toml")];
 
 /// Parses the text as every kind of file and checks the reported problems.
-fn look_at(text: &str) {
+fn check_parsers(text: &str) {
     let file = file(text);
-    let found = [
+    let results = [
         toml::project(&file, &label("p")).err(),
         toml::settings(&file).err(),
         toml::projects(&[(file.clone(), label("p")), (file.clone(), label("q"))], &|_, _| {
@@ -20,31 +20,33 @@ fn look_at(text: &str) {
         })
         .err(),
     ];
-    for problem in found.into_iter().flatten().flatten() {
+
+    for problem in results.into_iter().flatten().flatten() {
         assert!(problem.span.start <= problem.span.end && problem.span.end <= text.len(), "{problem:?}");
         assert!(text.get(problem.span.clone()).is_some(), "{problem:?}");
         assert!(problem.line >= 1 && problem.line <= text.matches('\n').count() + 1, "{problem:?}");
         assert!(problem.column >= 1 && !problem.message.is_empty(), "{problem:?}");
-        let shown = toml::render(&problem, text, false);
-        assert!(shown.contains('^'), "{shown}");
-        assert!(shown.chars().all(|c| c == '\n' || !c.is_control()), "{shown:?}");
+        let rendered = toml::render(&problem, text, false);
+        assert!(rendered.contains('^'), "{rendered}");
+        assert!(rendered.chars().all(|c| c == '\n' || !c.is_control()), "{rendered:?}");
     }
+
     if let Ok(project) = toml::project(&file, &label("p")) {
-        survives_json(&project);
+        assert_json_round_trip(&project);
     }
 }
 
-fn survives_json(project: &Project) {
+fn assert_json_round_trip(project: &Project) {
     let json = serde_json::to_string(project).expect("a project is JSON");
-    assert_eq!(serde_json::from_str::<Project>(&json).expect("what was written is right"), *project);
+    assert_eq!(serde_json::from_str::<Project>(&json).expect("the JSON can be read back"), *project);
     for service in project.services.values() {
         let json = serde_json::to_string(service).expect("a service is JSON");
-        assert_eq!(serde_json::from_str::<Service>(&json).expect("what was written is right"), *service);
+        assert_eq!(serde_json::from_str::<Service>(&json).expect("the JSON can be read back"), *service);
     }
 }
 
 /// TOML fragments for building ordinary and malicious input.
-fn piece() -> impl Strategy<Value = String> {
+fn fragment() -> impl Strategy<Value = String> {
     prop_oneof![
         3 => "[\\[\\]{}.,=\"'#\n a-c0]{1,12}",
         1 => prop::sample::select(vec![
@@ -57,25 +59,25 @@ fn piece() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn no_text_makes_it_panic(pieces in prop::collection::vec(piece(), 0..40)) {
-        look_at(&pieces.concat());
+    fn no_text_causes_a_panic(pieces in prop::collection::vec(fragment(), 0..40)) {
+        check_parsers(&pieces.concat());
     }
 
     #[test]
-    fn no_damage_to_a_file_makes_it_panic(
-        which in 0..FIXTURES.len(), at in any::<prop::sample::Index>(), cut in 0..30_usize, put in piece(),
+    fn no_corruption_of_a_file_causes_a_panic(
+        fixture in 0..FIXTURES.len(), index in any::<prop::sample::Index>(), removed_count in 0..30_usize, inserted in fragment(),
     ) {
-        let mut chars: Vec<char> = FIXTURES[which].chars().collect();
-        let at = at.index(chars.len());
-        let end = (at + cut).min(chars.len());
-        chars.splice(at..end, put.chars());
-        look_at(&chars.into_iter().collect::<String>());
+        let mut chars: Vec<char> = FIXTURES[fixture].chars().collect();
+        let index = index.index(chars.len());
+        let end = (index + removed_count).min(chars.len());
+        chars.splice(index..end, inserted.chars());
+        check_parsers(&chars.into_iter().collect::<String>());
     }
 
     #[test]
     fn any_value_of_any_key_is_accepted_or_refused(key in key(), value in value()) {
-        look_at(&format!("[[service]]\nname = \"a\"\nimage = \"b\"\nport = 80\n{key} = {value}\n"));
-        look_at(&format!("[[service]]\nname = \"a\"\nmodule = \"./b.wasm\"\n{key} = {value}\n"));
+        check_parsers(&format!("[[service]]\nname = \"a\"\nimage = \"b\"\nport = 80\n{key} = {value}\n"));
+        check_parsers(&format!("[[service]]\nname = \"a\"\nmodule = \"./b.wasm\"\n{key} = {value}\n"));
     }
 }
 
@@ -181,7 +183,7 @@ fn value() -> impl Strategy<Value = String> {
 }
 
 #[test]
-fn a_file_that_is_too_long_is_not_looked_at() {
+fn an_oversized_file_is_not_parsed() {
     let problems = project(&"#".repeat(FILE_BYTES_MAX + 1)).expect_err("it is too long");
     assert_eq!(problems.len(), 1);
     assert!(problems[0].message.contains("bytes"), "{problems:?}");
@@ -190,7 +192,7 @@ fn a_file_that_is_too_long_is_not_looked_at() {
 /// The tree is freed recursively, which could overflow the stack. The test thread has a small stack.
 #[test]
 fn no_nesting_overflows_the_stack() {
-    let bombs = [
+    let inputs = [
         "a=".to_owned() + &"[".repeat(100_000),
         "a=".to_owned() + &"{a=".repeat(100_000),
         "a=".to_owned() + &"{a.b.c.d.e.f.g=".repeat(50_000),
@@ -203,52 +205,71 @@ fn no_nesting_overflows_the_stack() {
         "\"".repeat(100_000),
         "=\n".repeat(100_000),
     ];
+
     let small_stack = std::thread::Builder::new().stack_size(512 << 10);
     let thread = small_stack.spawn(move || {
-        for bomb in bombs {
-            let problems = project(&bomb).expect_err("it is no project");
+        for input in inputs {
+            let problems = project(&input).expect_err("the text is not a project");
             assert!(problems.len() <= PROBLEMS_MAX);
         }
         let deepest = format!("[[service]]\nname = {}1{}", "[".repeat(NESTING_MAX), "]".repeat(NESTING_MAX));
-        assert_eq!(project(&deepest).expect_err("it is no name").len(), 2);
+        assert_eq!(project(&deepest).expect_err("an array is not a name").len(), 2);
     });
-    thread.expect("a thread can be started").join().expect("it ends by returning");
+
+    thread.expect("a thread can be started").join().expect("the thread does not panic");
+}
+
+/// Repeats the text until it almost fills a file.
+fn fill_with(text: &str) -> String {
+    text.repeat((FILE_BYTES_MAX - 200) / text.len())
+}
+
+/// Concatenates numbered entries until they almost fill a file.
+fn fill_numbered(entry: fn(usize) -> String) -> String {
+    let mut text = String::new();
+    let mut index = 0;
+    while text.len() < FILE_BYTES_MAX - 200 {
+        text += &entry(index);
+        index += 1;
+    }
+    text
+}
+
+/// The elements of an array of 200 strings with this prefix.
+fn quoted_list(prefix: &str) -> String {
+    (0..200).map(|n| format!("\"{prefix}{n}\"")).collect::<Vec<_>>().join(", ")
 }
 
 /// Fills a file with each construct, so that a quadratic algorithm would not finish.
 #[test]
-fn no_amount_of_anything_takes_for_ever() {
-    let many = |text: &str| text.repeat((FILE_BYTES_MAX - 200) / text.len());
-    let numbered = |of: fn(usize) -> String| {
-        let mut text = String::new();
-        let mut at = 0;
-        while text.len() < FILE_BYTES_MAX - 200 {
-            text += &of(at);
-            at += 1;
-        }
-        text
-    };
+fn a_file_of_maximum_size_is_checked_in_bounded_time() {
     let web = "[[service]]\nname = \"web\"\nimage = \"nginx\"\nport = 80\n";
     let texts = [
-        many("="),
-        many("=\n"),
-        many("[[service]]\n"),
-        many("\n") + "x = 1",
-        format!("{web}domains = [{}]\n", numbered(|at| format!("\"a{at}\",")).trim_end_matches(',')),
-        format!("{web}routes = [{}]\n", numbered(|at| format!("\"/{at}\",")).trim_end_matches(',')),
-        numbered(|at| {
-            let list = |of: &str| (0..200).map(|n| format!("\"{of}{n}\"")).collect::<Vec<_>>().join(", ");
-            let (domains, routes) = (list("d"), list("/"));
-            format!("[[service]]\nname = \"a{at}\"\nimage = \"a\"\ndomains = [{domains}]\nroutes = [{routes}]\n")
+        fill_with("="),
+        fill_with("=\n"),
+        fill_with("[[service]]\n"),
+        fill_with("\n") + "x = 1",
+        format!("{web}domains = [{}]\n", fill_numbered(|index| format!("\"a{index}\",")).trim_end_matches(',')),
+        format!("{web}routes = [{}]\n", fill_numbered(|index| format!("\"/{index}\",")).trim_end_matches(',')),
+        fill_numbered(|index| {
+            let domains = quoted_list("d");
+            let routes = quoted_list("/");
+            format!("[[service]]\nname = \"a{index}\"\nimage = \"a\"\ndomains = [{domains}]\nroutes = [{routes}]\n")
         }),
-        format!("{web}depends_on = [{}]\n", numbered(|at| format!("\"a{at}\",")).trim_end_matches(',')),
-        format!("{web}{}", numbered(|at| format!("a{at} = 1\n"))),
-        format!("{web}{}", numbered(|at| format!("[[service.volume]]\nname = \"a{at}\"\npath = \"/a{at}\"\n"))),
-        format!("{web}env = {{ {} }}\n", numbered(|at| format!("a{at} = 1, "))),
-        numbered(|at| format!("[[service]]\nname = \"a{at}\"\nimage = \"a\"\ndepends_on = [\"a{}\"]\n", at + 1)),
+        format!("{web}depends_on = [{}]\n", fill_numbered(|index| format!("\"a{index}\",")).trim_end_matches(',')),
+        format!("{web}{}", fill_numbered(|index| format!("a{index} = 1\n"))),
+        format!(
+            "{web}{}",
+            fill_numbered(|index| format!("[[service.volume]]\nname = \"a{index}\"\npath = \"/a{index}\"\n"))
+        ),
+        format!("{web}env = {{ {} }}\n", fill_numbered(|index| format!("a{index} = 1, "))),
+        fill_numbered(|index| {
+            format!("[[service]]\nname = \"a{index}\"\nimage = \"a\"\ndepends_on = [\"a{}\"]\n", index + 1)
+        }),
     ];
+
     for text in texts {
-        let problems = project(&text).expect_err("there is too much of it");
+        let problems = project(&text).expect_err("the text exceeds a limit");
         assert!(problems.len() <= PROBLEMS_MAX);
         for problem in problems.iter().take(3) {
             assert!(toml::render(problem, &text, false).len() < 2_000);
@@ -257,9 +278,10 @@ fn no_amount_of_anything_takes_for_ever() {
 }
 
 #[test]
-fn json_that_no_file_could_mean_is_refused() {
-    let right = project(FIXTURES[0]).expect("it is right");
-    let json = serde_json::to_value(&right).expect("a project is JSON");
+fn an_invalid_project_in_json_is_refused() {
+    let valid = project(FIXTURES[0]).expect("the fixture is valid");
+    let json = serde_json::to_value(&valid).expect("a project is JSON");
+
     let refusals = [
         ("/services/api/source/image", "lower case", serde_json::json!("UPPER/x")),
         ("/services/api/replicas", "replicas", serde_json::json!(1_000_000)),
@@ -280,6 +302,7 @@ fn json_that_no_file_could_mean_is_refused() {
         ("/services/hello/port", "cannot have `port`", serde_json::json!(80)),
         ("/services/exporter/env", "variable", serde_json::json!({ "A=B": "x" })),
     ];
+
     for (pointer, expected, value) in refusals {
         let mut json = json.clone();
         *json.pointer_mut(pointer).expect(pointer) = value;
@@ -289,7 +312,7 @@ fn json_that_no_file_could_mean_is_refused() {
 }
 
 #[test]
-fn what_one_problem_says_can_be_sent() {
+fn a_problem_survives_json_encoding() {
     let text = FIXTURES[1];
     for problem in project(text).expect_err("it is full of mistakes") {
         let json = serde_json::to_string(&problem).expect("a problem is JSON");

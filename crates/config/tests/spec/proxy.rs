@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use orca_config::toml;
 use orca_config::toml::{Problem, SourceFile};
-use orca_model::spec::Protocol;
+use orca_model::spec::{Project, Protocol};
 
 use crate::{file, label, project};
 
@@ -16,6 +16,13 @@ fn assert_reported(text: &str, problems: &[Problem], cause: &str) {
     let [problem] = problems else { panic!("{text}\n{problems:?}") };
     assert!(problem.message.contains(cause), "{text}\n{problem:?}");
     assert!(!text[problem.span.start..].contains('\n'), "{text}\n{problem:?}");
+}
+
+/// Reads a service whose error page `key` has this size. Returns the text of the file and the result.
+fn read_with_error_page(key: &str, bytes: usize) -> (String, Result<Vec<Project>, Vec<Problem>>) {
+    let text = format!("{WEB}error_pages = {{ {key} = \"page.html\" }}");
+    let projects = toml::projects(&[(file(&text), label("p"))], &|_: &SourceFile, _: &str| Ok("x".repeat(bytes)));
+    (text, projects)
 }
 
 #[test]
@@ -90,14 +97,9 @@ fn invalid_service_keys_are_reported_at_their_line() {
 
 #[test]
 fn error_pages_are_read_from_files_and_validated() {
-    let read = |key: &str, bytes: usize| {
-        let text = format!("{WEB}error_pages = {{ {key} = \"page.html\" }}");
-        let projects = toml::projects(&[(file(&text), label("p"))], &|_: &SourceFile, _: &str| Ok("x".repeat(bytes)));
-        (text, projects)
-    };
-    assert_eq!(read("503", 2).1.unwrap()[0].services[&label("web")].edge.error_pages["503"], "xx");
+    assert_eq!(read_with_error_page("503", 2).1.unwrap()[0].services[&label("web")].edge.error_pages["503"], "xx");
     for (key, bytes, cause) in [("200", 2, "has no page"), ("maintenance", 70_000, "the limit is")] {
-        let (text, projects) = read(key, bytes);
+        let (text, projects) = read_with_error_page(key, bytes);
         assert_reported(&text, &projects.unwrap_err(), cause);
     }
 }

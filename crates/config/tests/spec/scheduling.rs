@@ -30,6 +30,7 @@ fn the_keys_are_read_and_need_cluster_version_2() {
     for service in [gpu, packed, scaled] {
         assert_eq!(requirement::spec::service(&service).version, ClusterVersion::V2);
     }
+
     assert_eq!(web("placement.strategy = \"spread\""), web(""));
 }
 
