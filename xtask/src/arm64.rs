@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cargo::run;
 use crate::debian;
-use crate::docker::{ensure_package, is_installed, run_for_text};
+use crate::packages::{ensure_package, is_installed};
+use crate::process::run_for_text;
 use crate::test::target;
 
 pub const ARCHITECTURE: &str = "aarch64";
@@ -32,11 +33,13 @@ pub fn build(root: &Path, mut build: Command) -> Result<PathBuf> {
     let output = cache(root)?.join("build");
     build.args(["--target", TRIPLE, "--target-dir"]).arg(&output);
     build.env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER", GCC);
-    if !Path::new(&rustc(root, &["--print", "target-libdir", "--target", TRIPLE])?).is_dir() {
+
+    if !Path::new(&query_rustc(root, &["--print", "target-libdir", "--target", TRIPLE])?).is_dir() {
         build.arg("-Zbuild-std=std,panic_unwind").env("RUSTC_BOOTSTRAP", "1").env("RUSTC", rustc_with_source(root)?);
         // `cargo run` adds its toolchain's libraries, and rustc looks for the source next to the library that it loads.
         build.env_remove("LD_LIBRARY_PATH");
     }
+
     run(&mut build)?;
     Ok(output.join(TRIPLE).join("dist/orca"))
 }
@@ -47,8 +50,10 @@ pub fn qemu(root: &Path) -> Result<PathBuf> {
     if is_usable_qemu(Path::new(QEMU)) {
         return Ok(PathBuf::from(QEMU));
     }
+
     let cache = cache(root)?;
-    let (program, work) = (cache.join(QEMU), cache.join("download"));
+    let program = cache.join(QEMU);
+    let work = cache.join("download");
     if !program.is_file() {
         let files = debian::unpack(QEMU_SUITE, &["qemu-user"], &work)
             .with_context(|| format!("install qemu-user {QEMU_MAJOR_MIN} or later to run ARM64 binaries"))?;
@@ -56,6 +61,7 @@ pub fn qemu(root: &Path) -> Result<PathBuf> {
             .with_context(|| format!("cannot create {}", program.display()))?;
         fs::remove_dir_all(&work).with_context(|| format!("cannot remove {}", work.display()))?;
     }
+
     ensure!(is_usable_qemu(&program), "{} is not qemu-user {QEMU_MAJOR_MIN} or later; remove it", program.display());
     Ok(program)
 }
@@ -72,21 +78,22 @@ fn ensure_cross_packages() -> Result<()> {
     ensure_package(&format!("{SYSROOT}/lib/libc.so"), "libc6-dev-arm64-cross")
 }
 
-fn rustc(root: &Path, arguments: &[&str]) -> Result<String> {
+fn query_rustc(root: &Path, arguments: &[&str]) -> Result<String> {
     Ok(run_for_text(Command::new("rustc").current_dir(root).args(arguments))?.trim().to_owned())
 }
 
 /// The same compiler version from conda-forge, with the source of the standard library. conda-forge does not have a
 /// compiled ARM64 library for every version.
 fn rustc_with_source(root: &Path) -> Result<PathBuf> {
-    let description = rustc(root, &["--version"])?;
+    let description = query_rustc(root, &["--version"])?;
     let version = description.split(' ').nth(1).context("`rustc --version` printed no version")?;
     let prefix = cache(root)?.join(format!("rust-{version}"));
     let program = prefix.join("bin/rustc");
+
     if !program.is_file() || !prefix.join("lib/rustlib/src/rust/library/std").is_dir() {
         ensure!(is_installed("micromamba"), "Rust's ARM64 target is missing; run `rustup target add {TRIPLE}`");
         eprintln!("Rust's ARM64 target is not installed; downloading the standard library's source from conda-forge");
-        let host_library = format!("rust-std-{}", rustc(root, &["--print", "host-tuple"])?);
+        let host_library = format!("rust-std-{}", query_rustc(root, &["--print", "host-tuple"])?);
         let mut create = Command::new("micromamba");
         create.args(["create", "--yes", "--quiet", "--no-deps", "--override-channels", "--channel", "conda-forge"]);
         create.arg("--prefix").arg(&prefix);

@@ -32,7 +32,7 @@ fn configure(mut command: Command, root: &Path, arguments: &[&str]) -> Command {
 }
 
 /// Whether `cargo NAME` is installed.
-pub fn has(name: &str) -> bool {
+pub fn has_subcommand(name: &str) -> bool {
     let mut command = Command::new("cargo");
     command.args([name, "--version"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.status().is_ok_and(|status| status.success())
@@ -45,6 +45,7 @@ pub fn run(command: &mut Command) -> Result<()> {
     // Cargo is invoked by its full path.
     line[0] = line[0].rsplit('/').next().unwrap_or_default().to_owned();
     let line = line.join(" ");
+
     let status = command.status().with_context(|| format!("cannot run `{line}`"))?;
     ensure!(status.success(), "`{line}` failed: {status}");
     Ok(())

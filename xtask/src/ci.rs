@@ -11,26 +11,27 @@ use crate::cargo::{cargo, cargo_at_low_priority, run};
 use crate::{ebpf, lint, test, tidy, wasm};
 
 /// The name of a check and the function that runs it.
-type Part = (&'static str, fn(&Path) -> Result<()>);
+type Check = (&'static str, fn(&Path) -> Result<()>);
 
-const PARTS: [Part; 6] = [
+const CHECKS: [Check; 6] = [
     ("format", |root| run(&mut cargo(root, &["fmt", "--all", "--check"]))),
     ("tidy", tidy::run),
-    ("scripts", lint::scripts),
+    ("scripts", lint::check_scripts),
     ("components", |root| wasm::verify(root).map(drop)),
     ("eBPF programs", ebpf::check),
     ("tests and Clippy", tests_and_clippy),
 ];
 
-pub fn all(root: &Path) -> Result<()> {
-    let mut times = Vec::new();
-    for (name, part) in PARTS {
+pub fn run_all(root: &Path) -> Result<()> {
+    let mut durations = Vec::new();
+    for (name, check) in CHECKS {
         eprintln!("== {name}");
-        let begun = Instant::now();
-        part(root).with_context(|| format!("{name} failed; {}", again(name)))?;
-        times.push(format!("{name} {:.0} s", begun.elapsed().as_secs_f64()));
+        let started = Instant::now();
+        check(root).with_context(|| format!("{name} failed; {}", reproduction_hint(name)))?;
+        durations.push(format!("{name} {:.0} s", started.elapsed().as_secs_f64()));
     }
-    eprintln!("all passed: {}", times.join(", "));
+
+    eprintln!("all passed: {}", durations.join(", "));
     Ok(())
 }
 
@@ -64,7 +65,7 @@ fn clippy(root: &Path) -> Result<()> {
 }
 
 /// How to reproduce or fix a failure locally.
-fn again(name: &str) -> &'static str {
+fn reproduction_hint(name: &str) -> &'static str {
     match name {
         "format" => "run `cargo fmt --all` to fix it",
         "tidy" => "run `cargo xtask tidy` to reproduce it",

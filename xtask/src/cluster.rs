@@ -12,14 +12,16 @@ use orca_test_bed::{Bed, Direction, Init, Machine, Part, Plan};
 
 use crate::cargo::{cargo, run as run_cargo};
 use crate::docker;
+use crate::packages::ensure_machine_programs;
+use crate::process::run_quietly;
 
-/// The third number of the cluster's addresses, 0 by default. Two checkouts need different ones. Tests reserve theirs
+/// The third octet of the cluster's addresses, 0 by default. Two checkouts need different values. Tests reserve theirs
 /// from 1 upwards.
 const SLOT: &str = "ORCA_BED_SLOT";
 /// The `orca` to install, instead of a build of this repository.
 const ORCA: &str = "ORCA_TEST_BINARY";
 const IMAGES: [&str; 4] = ["orca-test/app:1", "orca-test/app:2", "orca-test/app:3", "orca-test/bare:1"];
-/// The context of the cluster, in a file of its own.
+/// The name of the cluster's CLI context, which is stored in a separate file.
 const CONTEXT: &str = "cluster";
 
 #[derive(Debug, Subcommand)]
@@ -29,13 +31,13 @@ pub enum Task {
     /// Remove the machines and their data, including any incomplete set-up
     Down,
     /// Send SIGKILL to all processes on a machine to simulate a power failure
-    Kill(Hit),
+    Kill(FaultTarget),
     /// Restart a killed machine, or the killed processes on it
     Start { machine: u8 },
     /// Send SIGSTOP to all processes on a machine
-    Pause(Hit),
+    Pause(FaultTarget),
     /// Resume a paused machine
-    Resume(Hit),
+    Resume(FaultTarget),
     /// Partition a machine from the others; it remains reachable from the host
     Cut {
         machine: u8,
@@ -85,58 +87,53 @@ pub struct Up {
 }
 
 #[derive(Debug, Args)]
-pub struct Hit {
+pub struct FaultTarget {
     machine: u8,
     /// Affect only this process
     #[arg(long, value_enum)]
-    only: Option<Only>,
+    only: Option<Process>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Only {
+enum Process {
     Orca,
     Engine,
 }
 
-impl Hit {
+impl FaultTarget {
     fn part(&self) -> Part {
         match self.only {
             None => Part::Machine,
-            Some(Only::Orca) => Part::Orca,
-            Some(Only::Engine) => Part::Engine,
+            Some(Process::Orca) => Part::Orca,
+            Some(Process::Engine) => Part::Engine,
         }
     }
 }
 
 pub fn run(root: &Path, task: Task) -> Result<()> {
-    docker::ensure_bed_programs()?;
+    ensure_machine_programs()?;
+
     let slot = std::env::var(SLOT).map_or(Ok(0), |slot| slot.parse());
     let slot = slot.with_context(|| format!("{SLOT} must be a number from 0 to 255"))?;
     let bed = Bed::at(slot, &root.join("target/cluster"));
-    let machine = |number: u8| -> Result<Machine<'_>> {
-        let machine = bed.machine(number);
-        ensure!(
-            machine.directory().exists(),
-            "machine {number} does not exist; create the machines with `cargo xtask cluster up`"
-        );
-        Ok(machine)
-    };
+    let machine = |number| existing_machine(&bed, number);
+
     match task {
         Task::Up(args) => up(root, &bed, &args),
         Task::Down => bed.down(),
-        Task::Kill(hit) => machine(hit.machine)?.kill(hit.part()),
+        Task::Kill(target) => machine(target.machine)?.kill(target.part()),
         Task::Start { machine: number } => machine(number)?.restart(),
-        Task::Pause(hit) => machine(hit.machine)?.pause(hit.part()),
-        Task::Resume(hit) => machine(hit.machine)?.resume(hit.part()),
+        Task::Pause(target) => machine(target.machine)?.pause(target.part()),
+        Task::Resume(target) => machine(target.machine)?.resume(target.part()),
         Task::Cut { machine: number, from, one_way } => {
-            let all = || bed.machines().iter().map(Machine::number).collect();
-            let from: Vec<u8> = if from.is_empty() { all() } else { from };
+            let from: Vec<u8> =
+                if from.is_empty() { bed.machines().iter().map(Machine::number).collect() } else { from };
             bed.cut(machine(number)?.number(), &from, if one_way { Direction::Out } else { Direction::Both })
         }
         Task::Heal { machine: Some(number) } => bed.heal(machine(number)?.number()),
         Task::Heal { machine: None } => bed.machines().iter().try_for_each(|machine| bed.heal(machine.number())),
         Task::Lose { percent } => bed.lose(percent),
-        Task::Logs { machine: number, engine, follow } => logs(&machine(number)?, engine, follow),
+        Task::Logs { machine: number, engine, follow } => show_logs(&machine(number)?, engine, follow),
         Task::Sh { machine: number, command } => {
             let (program, arguments) = match command.split_first() {
                 Some((program, arguments)) => (program.as_str(), arguments),
@@ -148,23 +145,36 @@ pub fn run(root: &Path, task: Task) -> Result<()> {
     }
 }
 
+fn existing_machine(bed: &Bed, number: u8) -> Result<Machine<'_>> {
+    let machine = bed.machine(number);
+    ensure!(
+        machine.directory().exists(),
+        "machine {number} does not exist; create the machines with `cargo xtask cluster up`"
+    );
+    Ok(machine)
+}
+
 fn up(root: &Path, bed: &Bed, args: &Up) -> Result<()> {
     ensure!(args.servers > 0, "a cluster needs at least one server");
     ensure!(bed.machines().is_empty(), "the machines already exist; remove them with `cargo xtask cluster down`");
+
     // Clean up after an interrupted command.
     bed.down()?;
     docker::ensure_engine()?;
+
     let orca = match std::env::var_os(ORCA) {
         // No build is needed if a binary is given and the images exist.
         Some(orca) if docker::image_inputs(IMAGES[0]).is_some() => orca.into(),
         orca => {
             docker::build_app(root)?;
-            orca.map_or_else(|| build(root), |orca| Ok(orca.into()))?
+            orca.map_or_else(|| build_orca(root), |orca| Ok(orca.into()))?
         }
     };
+
     fs::create_dir_all(bed.directory())?;
     let images = bed.directory().join("images.tar");
     docker::save_images(&IMAGES, &images)?;
+
     let plan = Plan {
         servers: args.servers,
         agents: args.agents,
@@ -174,36 +184,38 @@ fn up(root: &Path, bed: &Bed, args: &Up) -> Result<()> {
     };
     if args.bare {
         bed.equip(&plan)?;
-        return tell(&format!(
+        return print(&format!(
             "Created {} machines with Docker and `orca`. Run `cargo xtask cluster sh 1` for a shell on the first ({}).\n",
             plan.servers + plan.agents,
             bed.machine(1).address()
         ));
     }
+
     bed.form(&plan)?;
-    introduce(bed, &plan, &orca)
+    print_instructions(bed, &plan, &orca)
 }
 
-fn build(root: &Path) -> Result<PathBuf> {
+fn build_orca(root: &Path) -> Result<PathBuf> {
     run_cargo(&mut cargo(root, &["build", "--package", "orca"]))?;
     Ok(root.join("target/debug/orca"))
 }
 
 /// Creates a CLI context on the host and prints example commands.
-fn introduce(bed: &Bed, plan: &Plan, orca: &Path) -> Result<()> {
+fn print_instructions(bed: &Bed, plan: &Plan, orca: &Path) -> Result<()> {
     let first = bed.machine(1);
     let token = first.orca(&["--quiet", "token", "create", "host", "--role", "admin"])?;
+
     let contexts = bed.directory().join("contexts.toml");
     let mut add = Command::new(orca);
     add.args(["--quiet", "context", "add", CONTEXT, "--address", &first.control()]);
     add.env("ORCA_CONTEXT", &contexts).env("ORCA_TOKEN", token.trim()).env_remove("ORCA_ADDRESS");
-    docker::run(&mut add)?;
-    let (file, orca) = (contexts.display(), orca.display());
-    let names = |from: u8, to: u8| -> Vec<String> {
-        (from..=to).map(|number| bed.machine(number)).map(|m| format!("{} {}", m.name(), m.address())).collect()
-    };
-    let (servers, agents) = (names(1, plan.servers), names(plan.servers + 1, plan.servers + plan.agents));
-    tell(&format!(
+    run_quietly(&mut add)?;
+
+    let file = contexts.display();
+    let orca = orca.display();
+    let servers = describe_machines(bed, 1, plan.servers);
+    let agents = describe_machines(bed, plan.servers + 1, plan.servers + plan.agents);
+    print(&format!(
         "\nservers  {}\nagents   {}\n
 Use the CLI from the host:
   export ORCA_CONTEXT={file}
@@ -222,14 +234,20 @@ Inject faults:
     ))
 }
 
-fn tell(text: &str) -> Result<()> {
+/// The name and address of each machine from `first` to `last`.
+fn describe_machines(bed: &Bed, first: u8, last: u8) -> Vec<String> {
+    let machines = (first..=last).map(|number| bed.machine(number));
+    machines.map(|machine| format!("{} {}", machine.name(), machine.address())).collect()
+}
+
+fn print(text: &str) -> Result<()> {
     // Standard output may be a closed pipe.
     std::io::stdout().write_all(text.as_bytes()).context("cannot write to standard output")
 }
 
-fn logs(machine: &Machine<'_>, engine: bool, follow: bool) -> Result<()> {
-    let more: &[&str] = if follow { &["--follow"] } else { &[] };
-    let mut show = if machine.has_systemd()? {
+fn show_logs(machine: &Machine<'_>, engine: bool, follow: bool) -> Result<()> {
+    let follow_flag: &[&str] = if follow { &["--follow"] } else { &[] };
+    let mut command = if machine.has_systemd()? {
         let units: &[&str] = if engine { &["docker"] } else { &["orca", "orca-agent"] };
         let mut journal = machine.command("journalctl")?;
         journal.args(["--no-pager", "--output=cat"]).args(units.iter().flat_map(|unit| ["--unit", unit]));
@@ -239,7 +257,8 @@ fn logs(machine: &Machine<'_>, engine: bool, follow: bool) -> Result<()> {
         tail.arg("--lines=+1").arg(if engine { machine.engine_log() } else { machine.orca_log() });
         tail
     };
-    let status = show.args(more).stdin(Stdio::null()).status()?;
+
+    let status = command.args(follow_flag).stdin(Stdio::null()).status()?;
     ensure!(status.success(), "cannot show the log: {status}");
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 
 use crate::cargo::run;
-use crate::docker::is_installed;
+use crate::packages::is_installed;
 
 /// Returns the path of a program below `prefix`, and installs its package there if it is missing.
 pub fn program(prefix: &Path, package: &str, name: &str) -> Result<PathBuf> {

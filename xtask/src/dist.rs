@@ -20,7 +20,8 @@ use minisign::{KeyPair, PublicKey, SecretKey, SecretKeyBox};
 
 use self::binary::{Binary, is_foreign};
 use crate::cargo::{cargo, run};
-use crate::docker::{renew, run_for_text};
+use crate::directory::recreate_directory;
+use crate::process::run_for_text;
 use crate::test::target;
 use crate::{arm64, metadata};
 
@@ -85,45 +86,49 @@ impl Archive {
     }
 }
 
-pub fn make(root: &Path, arguments: &Arguments) -> Result<()> {
+pub fn build_release(root: &Path, arguments: &Arguments) -> Result<()> {
     let Arguments { arch, binary, archive: inputs, out, key, url, glibc_max } = arguments;
     let url = url.as_deref().map(|url| url.trim_end_matches('/'));
+
     // Not `target/dist`, which holds cargo's output for the profile.
     let out = out.clone().unwrap_or_else(|| target(root).join("artifacts"));
     // The directory is cleared, so it must not contain anything but an earlier release.
-    let is_ours =
+    let is_replaceable =
         !out.exists() || out.join(INDEX).exists() || out.read_dir().is_ok_and(|mut files| files.next().is_none());
-    ensure!(is_ours, "{} contains other files; specify an empty directory with --out", out.display());
+    ensure!(is_replaceable, "{} contains other files; specify an empty directory with --out", out.display());
+
     let key = match key {
-        Some(file) => secret_key(file)?,
+        Some(file) => read_secret_key(file)?,
         None => KeyPair::generate_unencrypted_keypair().context("cannot generate a key")?.sk,
     };
-    let public = PublicKey::from_secret_key(&key).context("cannot derive the public key")?;
+    let public_key = PublicKey::from_secret_key(&key).context("cannot derive the public key")?;
 
     let archives = if inputs.is_empty() {
-        let files = if binary.is_empty() { build(root, arch, &public, url)? } else { binary.clone() };
+        let files = if binary.is_empty() { build(root, arch, &public_key, url)? } else { binary.clone() };
         pack_all(root, &files, glibc_max, &out)?
     } else {
-        collect(inputs, &out)?
+        copy_archives(inputs, &out)?
     };
 
-    let (mut sums, mut index) = (String::new(), "orca-releases 1\n".to_owned());
+    let mut sums = String::new();
+    let mut index = "orca-releases 1\n".to_owned();
     for archive in &archives {
         let file = archive.file();
         let line = run_for_text(Command::new("sha256sum").arg(&file).current_dir(&out))?;
         let sum = line.split_whitespace().next().context("sha256sum produced no output")?;
         index.push_str(&format!("{} {} {sum} {file}\n", archive.version, archive.platform));
         sums.push_str(&line);
-        sign(&key, &public, &out.join(&file))?;
+        sign(&key, &public_key, &out.join(&file))?;
         eprintln!("{}", out.join(&file).display());
     }
+
     write(&out.join(CHECKSUMS), sums)?;
     write(&out.join(INDEX), index)?;
-    sign(&key, &public, &out.join(INDEX))?;
-    write(&out.join("orca.pub"), public.to_box().context("cannot encode the public key")?.to_string())?;
-    install_script(root, &out, &public, url)?;
+    sign(&key, &public_key, &out.join(INDEX))?;
+    write(&out.join("orca.pub"), public_key.to_box().context("cannot encode the public key")?.to_string())?;
+    write_install_script(root, &out, &public_key, url)?;
 
-    eprintln!("public key: {}", public.to_base64());
+    eprintln!("public key: {}", public_key.to_base64());
     if arguments.key.is_none() {
         eprintln!(
             "\nNOT FOR PUBLICATION: this release is signed with a temporary key that has been discarded.\n\
@@ -134,14 +139,20 @@ pub fn make(root: &Path, arguments: &Arguments) -> Result<()> {
 }
 
 /// Reads a secret key, and decrypts it if necessary.
-fn secret_key(file: &Path) -> Result<SecretKey> {
+fn read_secret_key(file: &Path) -> Result<SecretKey> {
     let text = fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    let boxed = || SecretKeyBox::from_string(&text).with_context(|| format!("{} is not a secret key", file.display()));
-    if let Ok(key) = boxed()?.into_unencrypted_secret_key() {
+    if let Ok(key) = parse_secret_key(&text, file)?.into_unencrypted_secret_key() {
         return Ok(key);
     }
+
     let password = std::env::var("MINISIGN_PASSWORD").ok();
-    boxed()?.into_secret_key(password).with_context(|| format!("cannot decrypt {}", file.display()))
+    parse_secret_key(&text, file)?
+        .into_secret_key(password)
+        .with_context(|| format!("cannot decrypt {}", file.display()))
+}
+
+fn parse_secret_key(text: &str, file: &Path) -> Result<SecretKeyBox> {
+    SecretKeyBox::from_string(text).with_context(|| format!("{} is not a secret key", file.display()))
 }
 
 /// Builds a binary for each architecture, with the default key and index URL for `orca update` compiled in.
@@ -150,10 +161,12 @@ fn build(root: &Path, architectures: &[String], key: &PublicKey, url: Option<&st
     if architectures.is_empty() {
         architectures.insert(ARCH);
     }
+
     // An unsupported architecture is refused before the first build starts.
-    let foreign = architectures.into_iter().map(|name| is_foreign(name, ARCH)).collect::<Result<Vec<bool>>>()?;
+    let cross_builds = architectures.into_iter().map(|name| is_foreign(name, ARCH)).collect::<Result<Vec<bool>>>()?;
+
     let mut files = Vec::new();
-    for is_cross_build in foreign {
+    for is_cross_build in cross_builds {
         let mut build = cargo(root, &["build", "--profile", "dist", "--locked", "--package", "orca"]);
         build.env("ORCA_RELEASE_KEY", key.to_base64());
         if let Some(url) = url {
@@ -171,7 +184,8 @@ fn build(root: &Path, architectures: &[String], key: &PublicKey, url: Option<&st
 
 /// Replaces the contents of `out` with the archives of the binaries, once all of them have been checked.
 fn pack_all(root: &Path, files: &[PathBuf], glibc_max: &glibc::Version, out: &Path) -> Result<Vec<Archive>> {
-    let (mut archives, mut binaries) = (Vec::new(), Vec::new());
+    let mut archives = Vec::new();
+    let mut binaries = Vec::new();
     for file in files {
         let binary =
             Binary::open(root, file, glibc_max).with_context(|| format!("cannot release {}", file.display()))?;
@@ -180,7 +194,8 @@ fn pack_all(root: &Path, files: &[PathBuf], glibc_max: &glibc::Version, out: &Pa
         archives.push(archive);
         binaries.push(binary);
     }
-    let notices = notices::render(&metadata::closure(&metadata::packages(root)?, "orca"))?;
+
+    let notices = notices::render(&metadata::dependency_closure(&metadata::packages(root)?, "orca"))?;
     clear(out)?;
     for (archive, binary) in archives.iter().zip(&binaries) {
         pack(root, archive, binary, &notices, out)?;
@@ -191,16 +206,19 @@ fn pack_all(root: &Path, files: &[PathBuf], glibc_max: &glibc::Version, out: &Pa
 /// Writes the archive to `out`. The same binary and commit produce the same bytes.
 fn pack(root: &Path, archive: &Archive, binary: &Binary, notices: &str, out: &Path) -> Result<()> {
     let files = out.join(archive.directory());
-    let (completions, man) = (files.join("completions"), files.join("man/man1"));
+    let completions = files.join("completions");
+    let man = files.join("man/man1");
     for directory in [&completions, &man] {
         fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
+
     // A binary given with --binary may have symbols and debug information.
     let orca = binary.strip(files.join("orca"))?;
     for document in DOCUMENTS {
         write(&files.join(document), read(&root.join(document))?)?;
     }
     write(&files.join(NOTICES), notices)?;
+
     for (shell, file) in COMPLETIONS {
         write(&completions.join(file), run_for_text(orca.command().args(["completions", shell]))?)?;
     }
@@ -209,8 +227,9 @@ fn pack(root: &Path, archive: &Archive, binary: &Binary, notices: &str, out: &Pa
 
     let mut log = Command::new("git");
     // Outside a Git repository, the files get the time 0.
-    let committed = run_for_text(log.current_dir(root).args(["log", "-1", "--format=%ct"])).unwrap_or_default();
-    let time = committed.trim().parse::<u64>().unwrap_or_default();
+    let commit_time = run_for_text(log.current_dir(root).args(["log", "-1", "--format=%ct"])).unwrap_or_default();
+    let time = commit_time.trim().parse::<u64>().unwrap_or_default();
+
     let mut tar = Command::new("tar");
     tar.current_dir(out).args(["--create", "--file", &archive.file(), "--use-compress-program", "gzip --no-name"]);
     tar.args(["--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--mode=go-w"])
@@ -220,8 +239,9 @@ fn pack(root: &Path, archive: &Archive, binary: &Binary, notices: &str, out: &Pa
 }
 
 /// Replaces the contents of `out` with existing archives. They are read first, because they may be in `out`.
-fn collect(files: &[PathBuf], out: &Path) -> Result<Vec<Archive>> {
-    let (mut archives, mut contents) = (Vec::new(), Vec::new());
+fn copy_archives(files: &[PathBuf], out: &Path) -> Result<Vec<Archive>> {
+    let mut archives = Vec::new();
+    let mut contents = Vec::new();
     for file in files {
         let archive = Archive::parse(&file.file_name().unwrap_or_default().to_string_lossy())
             .with_context(|| format!("{} is not named orca-VERSION-ARCHITECTURE-linux.tar.gz", file.display()))?;
@@ -229,6 +249,7 @@ fn collect(files: &[PathBuf], out: &Path) -> Result<Vec<Archive>> {
         archives.push(archive);
         contents.push(read(file)?);
     }
+
     clear(out)?;
     for (archive, bytes) in archives.iter().zip(contents) {
         write(&out.join(archive.file()), bytes)?;
@@ -238,20 +259,21 @@ fn collect(files: &[PathBuf], out: &Path) -> Result<Vec<Archive>> {
 
 /// Leaves only an empty index in the directory, which allows the next run to replace an incomplete release.
 fn clear(out: &Path) -> Result<()> {
-    renew(out)?;
+    recreate_directory(out)?;
     write(&out.join(INDEX), "")
 }
 
-fn sign(key: &SecretKey, public: &PublicKey, file: &Path) -> Result<()> {
+fn sign(key: &SecretKey, public_key: &PublicKey, file: &Path) -> Result<()> {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let data = fs::File::open(file).with_context(|| format!("cannot read {}", file.display()))?;
     let comment = format!("file:{name}");
-    let signature = minisign::sign(Some(public), key, data, Some(&comment), None).context("cannot sign the release")?;
+    let signature =
+        minisign::sign(Some(public_key), key, data, Some(&comment), None).context("cannot sign the release")?;
     write(&file.with_file_name(format!("{name}.minisig")), signature.into_string())
 }
 
 /// Writes install.sh with the public key and the URL, if any, filled in.
-fn install_script(root: &Path, out: &Path, key: &PublicKey, url: Option<&str>) -> Result<()> {
+fn write_install_script(root: &Path, out: &Path, key: &PublicKey, url: Option<&str>) -> Result<()> {
     let file = root.join("install.sh");
     let mut text = fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
     for (name, value) in [("FROM", url.unwrap_or_default()), ("KEY", &key.to_base64())] {
@@ -264,6 +286,7 @@ fn install_script(root: &Path, out: &Path, key: &PublicKey, url: Option<&str>) -
         ensure!(text.contains(&empty), "install.sh has no line `{name}=\"\"` to fill in");
         text = text.replacen(&empty, &format!("\n{name}=\"{value}\"\n"), 1);
     }
+
     write(&out.join("install.sh"), text)
 }
 

@@ -17,7 +17,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use object::{Object as _, ObjectSection as _, ObjectSymbol as _, RelocationTarget, SectionKind, SymbolKind};
 
 use crate::cargo::{cargo, run};
-use crate::docker::run_for_text;
+use crate::process::run_for_text;
 use crate::test::target;
 
 /// Each build target, and the path of its committed object.
@@ -29,12 +29,12 @@ const OBJECTS: [(&str, &str); 3] = [
 const RECORD: &str = "dataplane/src/l4/kernel.txt";
 const LINKER: &str = "bpf-linker";
 const LINKER_VERSION: &str = "0.13.0";
-/// Below the target directory.
+/// The directory for the linker, below the target directory.
 const TOOLS: &str = "ebpf-tools";
 const TARGET: &str = "bpfel-unknown-none";
 /// The size of a BPF instruction, and the first two bytes of a BPF-to-BPF call: `BPF_JMP | BPF_CALL` with the source register
 /// `BPF_PSEUDO_CALL`.
-const INSTRUCTION: usize = 8;
+const INSTRUCTION_SIZE: usize = 8;
 const CALL: [u8; 2] = [0x85, 0x10];
 
 /// Builds the objects and writes them where they are committed.
@@ -44,13 +44,15 @@ pub fn build(root: &Path) -> Result<()> {
         install_linker(root, &compiler)?;
     }
     let linker = linker(root).context("the linker was installed but fails to run")?;
+
     for (program, path) in OBJECTS {
         let object = compile(root, &linker, program)?;
         ensure_no_calls(&object).with_context(|| format!("{path} was not written"))?;
         fs::write(root.join(path), &object).with_context(|| format!("cannot write {path}"))?;
         eprintln!("{path} ({} KB)", object.len().div_ceil(1000));
     }
-    let record = record(root, &compiler, &linker)?;
+
+    let record = build_record(root, &compiler, &linker)?;
     fs::write(root.join(RECORD), record).with_context(|| format!("cannot write {RECORD}"))
 }
 
@@ -58,20 +60,22 @@ pub fn build(root: &Path) -> Result<()> {
 pub fn check(root: &Path) -> Result<()> {
     let committed = fs::read_to_string(root.join(RECORD))
         .with_context(|| format!("cannot read {RECORD}; run `cargo xtask ebpf`"))?;
-    let sources = sources(root)?;
+    let sources = sources_line(root)?;
     ensure!(
         committed.lines().any(|line| line == sources),
         "the eBPF objects were built from different sources; run `cargo xtask ebpf`"
     );
+
     for (_, path) in OBJECTS {
         let object = fs::read(root.join(path)).with_context(|| format!("cannot read {path}"))?;
         ensure_no_calls(&object).context(path)?;
     }
-    let here = compiler().and_then(|compiler| {
+
+    let local_tools = compiler().and_then(|compiler| {
         let linker = linker(root).context("bpf-linker is not installed; `cargo xtask ebpf` installs it")?;
-        Ok((record(root, &compiler, &linker)?, linker))
+        Ok((build_record(root, &compiler, &linker)?, linker))
     });
-    match here {
+    match local_tools {
         Ok((record, linker)) if record == committed => {
             for (program, path) in OBJECTS {
                 let object = fs::read(root.join(path)).with_context(|| format!("cannot read {path}"))?;
@@ -95,12 +99,13 @@ pub fn check(root: &Path) -> Result<()> {
 /// build machine may, so such a program can load here and be rejected on a user's machine.
 fn ensure_no_calls(object: &[u8]) -> Result<()> {
     let file = object::File::parse(object).context("not an ELF object")?;
+
     let mut calls = Vec::new();
     // `.text` holds no programs, only functions that they could call.
     for section in
         file.sections().filter(|section| section.kind() == SectionKind::Text && section.name() != Ok(".text"))
     {
-        let offsets = (0_u64..).step_by(INSTRUCTION).zip(section.data()?.chunks(INSTRUCTION));
+        let offsets = (0_u64..).step_by(INSTRUCTION_SIZE).zip(section.data()?.chunks(INSTRUCTION_SIZE));
         for (offset, _) in offsets.filter(|(_, instruction)| instruction.starts_with(&CALL)) {
             let caller = file.symbols().find(|symbol| {
                 let range = symbol.address()..symbol.address() + symbol.size();
@@ -108,17 +113,18 @@ fn ensure_no_calls(object: &[u8]) -> Result<()> {
                     && symbol.section_index() == Some(section.index())
                     && range.contains(&offset)
             });
-            let callee = section.relocations().find_map(|(at, relocation)| match relocation.target() {
-                RelocationTarget::Symbol(symbol) if at == offset => file.symbol_by_index(symbol).ok(),
+            let callee = section.relocations().find_map(|(relocation_offset, relocation)| match relocation.target() {
+                RelocationTarget::Symbol(symbol) if relocation_offset == offset => file.symbol_by_index(symbol).ok(),
                 _ => None,
             });
             let [caller, callee] = [caller, callee].map(|symbol| {
                 let name = symbol.and_then(|symbol| symbol.name().ok()).filter(|name| !name.is_empty());
                 name.map_or_else(|| "a function".to_owned(), |name| format!("`{name}`"))
             });
-            calls.push(format!("{caller} calls {callee} at instruction {}", offset / INSTRUCTION as u64));
+            calls.push(format!("{caller} calls {callee} at instruction {}", offset / INSTRUCTION_SIZE as u64));
         }
     }
+
     ensure!(
         calls.is_empty(),
         "BPF-to-BPF calls are not allowed: {}; mark functions #[inline(always)], and copy or clear memory word by word",
@@ -128,13 +134,13 @@ fn ensure_no_calls(object: &[u8]) -> Result<()> {
 }
 
 /// The build record that is written next to the object.
-fn record(root: &Path, compiler: &Compiler, linker: &Path) -> Result<String> {
+fn build_record(root: &Path, compiler: &Compiler, linker: &Path) -> Result<String> {
     let linker = run_for_text(Command::new(linker).arg("--version"))?;
-    Ok(format!("compiler: {}\nlinker: {}\n{}\n", compiler.version, linker.trim(), sources(root)?))
+    Ok(format!("compiler: {}\nlinker: {}\n{}\n", compiler.version, linker.trim(), sources_line(root)?))
 }
 
-/// The line that names the sources: a hash of everything that ends up in the objects, in the order of the files' names.
-fn sources(root: &Path) -> Result<String> {
+/// The record's line with the hash of all files that the objects are built from, in the order of their names.
+fn sources_line(root: &Path) -> Result<String> {
     let mut files = vec![root.join("ebpf/Cargo.toml")];
     let mut directories = vec![root.join("ebpf/src")];
     while let Some(directory) = directories.pop() {
@@ -144,10 +150,12 @@ fn sources(root: &Path) -> Result<String> {
         }
     }
     files.sort();
+
     let mut text = Vec::new();
     for file in files {
         text.extend(fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?);
     }
+
     let mut git = Command::new("git");
     let mut git = git.args(["hash-object", "--stdin"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     git.stdin.take().context("cannot open the standard input of git")?.write_all(&text)?;
@@ -180,6 +188,7 @@ fn linker(root: &Path) -> Option<PathBuf> {
 fn install_linker(root: &Path, compiler: &Compiler) -> Result<()> {
     let libraries = tools(root).join("llvm/lib");
     fs::create_dir_all(&libraries)?;
+
     let mut major = None;
     for entry in fs::read_dir(compiler.sysroot.join("lib"))? {
         let entry = entry?;
@@ -196,6 +205,7 @@ fn install_linker(root: &Path, compiler: &Compiler) -> Result<()> {
         }
     }
     let major = major.with_context(|| format!("{} does not include a shared LLVM library", compiler.version))?;
+
     eprintln!("installing {LINKER} {LINKER_VERSION}, which takes several minutes");
     let mut install =
         cargo(root, &["install", LINKER, "--version", LINKER_VERSION, "--locked", "--no-default-features"]);
@@ -214,6 +224,7 @@ fn compile(root: &Path, linker: &Path, program: &str) -> Result<Vec<u8>> {
         .env("CARGO_ENCODED_RUSTFLAGS", "-Ctarget-cpu=v3")
         .env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", linker);
     run(&mut build)?;
+
     let object = target.join(TARGET).join("ebpf").join(program);
     fs::read(&object).with_context(|| format!("cannot read {}", object.display()))
 }
@@ -232,6 +243,7 @@ mod tests {
         for (_, path) in OBJECTS {
             ensure_no_calls(&read(path)).unwrap();
         }
+
         let mut changed = read(OBJECTS[0].1);
         let file = object::File::parse(changed.as_slice()).unwrap();
         let (start, _) = file.section_by_name("xdp.frags").unwrap().file_range().unwrap();

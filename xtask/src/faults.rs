@@ -7,6 +7,7 @@ use anyhow::Result;
 use clap::Args;
 
 use crate::cargo::{cargo, run};
+use crate::packages::ensure_machine_programs;
 use crate::{docker, test};
 
 #[derive(Debug, Args)]
@@ -29,16 +30,17 @@ pub struct Churn {
     connections: u32,
 }
 
-pub fn rounds(root: &Path, arguments: &Arguments) -> Result<()> {
+pub fn run_rounds(root: &Path, arguments: &Arguments) -> Result<()> {
     let variables = [("ORCA_TEST_ROUNDS", arguments.rounds.to_string()), ("ORCA_TEST_FAULT", arguments.only.clone())];
     prepare(root)?;
+
     let machines = run_tests(root, "it", "machines_that_break", &variables);
     // The scenarios run even after a failure, so that one run reports all failures.
     let scenarios = run_tests(root, "recovery", &arguments.only.replace('-', "_"), &[]);
     machines.and(scenarios)
 }
 
-pub fn churn(root: &Path, arguments: &Churn) -> Result<()> {
+pub fn run_churn(root: &Path, arguments: &Churn) -> Result<()> {
     let variables = [
         ("ORCA_TEST_ROUNDS", arguments.rounds.to_string()),
         ("ORCA_TEST_CONNECTIONS", arguments.connections.to_string()),
@@ -48,7 +50,7 @@ pub fn churn(root: &Path, arguments: &Churn) -> Result<()> {
 }
 
 fn prepare(root: &Path) -> Result<()> {
-    docker::ensure_bed_programs()?;
+    ensure_machine_programs()?;
     docker::ensure_engine()?;
     docker::build_app(root)?;
     // Build as for all tests, because building only the binary would rebuild its dependencies.

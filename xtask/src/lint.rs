@@ -7,7 +7,8 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::cargo::run;
-use crate::{docker, tidy};
+use crate::packages::ensure_package;
+use crate::tidy;
 
 /// Scripts that predate these checks.
 const EXEMPT: [&str; 12] = [
@@ -37,14 +38,14 @@ const WEB: &str = "orca/web";
 /// The npm project with the libraries that the scripts in `tests/lifecycle` import.
 const NODE_LIBRARIES: &str = "tests/source/node";
 
-pub fn scripts(root: &Path) -> Result<()> {
+pub fn check_scripts(root: &Path) -> Result<()> {
     let mut files = tidy::files(root)?;
     files.retain(|file| !EXEMPT.iter().any(|exempt| file.starts_with(exempt)));
     for (extension, program, options) in CHECKS {
         let files: Vec<&PathBuf> =
-            files.iter().filter(|file| file.extension().is_some_and(|e| e == extension)).collect();
+            files.iter().filter(|file| file.extension().is_some_and(|actual| actual == extension)).collect();
         if !files.is_empty() {
-            docker::ensure_package(program, program)?;
+            ensure_package(program, program)?;
             run(Command::new(program).current_dir(root).args(options).args(files))?;
         }
     }
@@ -64,7 +65,7 @@ pub fn ensure_web_tools(root: &Path) -> Result<()> {
 
 /// Installs the packages of an npm project, unless they were installed after the last change of the lock file.
 fn ensure_packages(project: &Path) -> Result<()> {
-    docker::ensure_package("npm", "npm")?;
+    ensure_package("npm", "npm")?;
     let modified = |file: &str| fs::metadata(project.join(file)).and_then(|file| file.modified()).ok();
     if modified("node_modules/.package-lock.json") > modified("package-lock.json") {
         return Ok(());

@@ -20,6 +20,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Subcommand;
 
 use crate::cargo::{cargo, run};
+use crate::packages::ensure_machine_programs;
 use crate::test::{ORCA, target};
 use crate::{docker, image, sshd, workflows};
 
@@ -104,12 +105,12 @@ pub enum Task {
 
 pub fn run_task(root: &Path, task: Task) -> Result<()> {
     match task {
-        Task::Upgrade => upgrade(root),
-        Task::Stream => stream(root),
-        Task::Data { seed, operations } => data(root, seed, operations),
+        Task::Upgrade => test_upgrade(root),
+        Task::Stream => test_stream(root),
+        Task::Data { seed, operations } => test_data(root, seed, operations),
         Task::Lifecycle(arguments) => lifecycle::test(root, &arguments),
-        Task::NodeAdd => node_add(root),
-        Task::Init => init(root),
+        Task::NodeAdd => test_node_add(root),
+        Task::Init => test_init(root),
         Task::Templates { only } => templates::test(root, only.as_deref()),
         Task::Ai => ai::test(root),
         Task::Arm64 => arm64::test(root),
@@ -125,17 +126,18 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
     }
 }
 
-fn node_add(root: &Path) -> Result<()> {
-    docker::ensure_bed_programs()?;
+fn test_node_add(root: &Path) -> Result<()> {
+    ensure_machine_programs()?;
     docker::ensure_engine()?;
     docker::build_app(root)?;
     sshd::ensure_unpacked(&target(root))?;
+
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "node_add"]))?;
     let mut test = cargo(root, &["test", "--workspace", "--test", "node_add"]);
     run(test.env(ORCA, target(root).join("debug/orca")))
 }
 
-fn init(root: &Path) -> Result<()> {
+fn test_init(root: &Path) -> Result<()> {
     const MODULE: &str = "./target/wasm32-wasip2/release/web.wasm";
     /// The magic number, version and layer of a component. A core module has a different version and layer.
     const COMPONENT_HEADER: &[u8] = b"\0asm\x0d\0\x01\0";
@@ -146,10 +148,12 @@ fn init(root: &Path) -> Result<()> {
     if project.exists() {
         fs::remove_dir_all(&project).with_context(|| format!("cannot remove {}", project.display()))?;
     }
+
     let service = project.join("service.toml");
     run(Command::new(output.join("debug/orca")).args(["init", "wasm", "--file"]).arg(&service))?;
     let text = fs::read_to_string(&service).with_context(|| format!("cannot read {}", service.display()))?;
     ensure!(text.contains(MODULE), "{} does not refer to {MODULE}", service.display());
+
     run(cargo(&project, &["build", "--release", "--target", "wasm32-wasip2"]).env_remove("CARGO_TARGET_DIR"))
         .context("cannot build the project; if the target is missing, run `rustup target add wasm32-wasip2`")?;
     let module = fs::read(project.join(MODULE)).with_context(|| format!("the build did not write {MODULE}"))?;
@@ -157,32 +161,35 @@ fn init(root: &Path) -> Result<()> {
     Ok(())
 }
 
-fn stream(root: &Path) -> Result<()> {
+fn test_stream(root: &Path) -> Result<()> {
     image::build(root)?;
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "it"]))?;
+
     let mut test =
         cargo(root, &["test", "--workspace", "--test", "it", "attach::a_binary_stream", "--", "--nocapture"]);
     test.env("ORCA_TEST_STREAM_BYTES", (1_u64 << 30).to_string());
     run(test.env(ORCA, target(root).join("debug/orca")))
 }
 
-fn data(root: &Path, seed: u32, operations: u32) -> Result<()> {
+fn test_data(root: &Path, seed: u32, operations: u32) -> Result<()> {
     image::build(root)?;
-    docker::ensure_bed_programs()?;
+    ensure_machine_programs()?;
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "it"]))?;
+
     let mut test =
         cargo(root, &["test", "--workspace", "--test", "it", "data::random_operations", "--", "--nocapture"]);
     test.env("ORCA_TEST_SEED", seed.to_string()).env("ORCA_TEST_OPERATIONS", operations.to_string());
     run(test.env(ORCA, target(root).join("debug/orca")))
 }
 
-fn upgrade(root: &Path) -> Result<()> {
+fn test_upgrade(root: &Path) -> Result<()> {
     let released = match std::env::var_os(RELEASED_ORCA) {
         Some(path) => PathBuf::from(path),
         None => build_release(root)?,
     };
     ensure!(released.is_file(), "{} is not a file; correct or unset {RELEASED_ORCA}", released.display());
-    // With the whole workspace, so that dependencies have the features of the normal test build and are not built again.
+
+    // Build with the whole workspace, so that dependencies have the features of the normal test build and are reused.
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "upgrade"]))?;
     let mut test = cargo(root, &["test", "--workspace", "--test", "upgrade"]);
     run(test.env(ORCA, target(root).join("debug/orca")).env(RELEASED_ORCA, std::path::absolute(released)?))
@@ -195,6 +202,7 @@ fn build_release(root: &Path) -> Result<PathBuf> {
     if binary.is_file() {
         return Ok(binary);
     }
+
     let source = directory.join(RELEASE);
     fs::create_dir_all(&source).with_context(|| format!("cannot create {}", source.display()))?;
     let archive = source.join("source.tar");
@@ -202,6 +210,7 @@ fn build_release(root: &Path) -> Result<PathBuf> {
         || format!("commit {RELEASE} is needed; run `git fetch --unshallow`, or set {RELEASED_ORCA} to a build of it"),
     )?;
     run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive))?;
+
     run(cargo(&source, &["build", "--locked", "--package", "orca"]).env("CARGO_TARGET_DIR", source.join("target")))?;
     fs::rename(source.join("target/debug/orca"), &binary).context("cannot save the release binary")?;
     fs::remove_dir_all(&source).with_context(|| format!("cannot remove {}", source.display()))?;

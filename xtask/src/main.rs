@@ -8,6 +8,7 @@ mod ci;
 mod cluster;
 mod conda;
 mod debian;
+mod directory;
 mod dist;
 mod docker;
 mod ebpf;
@@ -16,6 +17,8 @@ mod image;
 mod lint;
 mod long;
 mod metadata;
+mod packages;
+mod process;
 mod qemu;
 mod sim;
 mod sshd;
@@ -102,16 +105,16 @@ fn main() -> ExitCode {
 
 fn run(task: Task, root: &Path) -> Result<()> {
     match task {
-        Task::Test(arguments) => test::all(root, &arguments),
-        Task::Ci => ci::all(root),
+        Task::Test(arguments) => test::run_all(root, &arguments),
+        Task::Ci => ci::run_all(root),
         Task::Tidy => tidy::run(root),
-        Task::Lint => lint::scripts(root),
-        Task::Sim(arguments) => sim::seeds(root, &arguments),
+        Task::Lint => lint::check_scripts(root),
+        Task::Sim(arguments) => sim::run_seeds(root, &arguments),
         Task::Long { task } => long::run_task(root, task),
         Task::Cluster { task } => cluster::run(root, task),
-        Task::Faults(arguments) => faults::rounds(root, &arguments),
-        Task::Churn(arguments) => faults::churn(root, &arguments),
-        Task::Dist(arguments) => dist::make(root, &arguments),
+        Task::Faults(arguments) => faults::run_rounds(root, &arguments),
+        Task::Churn(arguments) => faults::run_churn(root, &arguments),
+        Task::Dist(arguments) => dist::build_release(root, &arguments),
         Task::Images => image::build(root),
         Task::Ebpf { check: false } => ebpf::build(root),
         Task::Ebpf { check: true } => ebpf::check(root),
@@ -123,7 +126,8 @@ fn run(task: Task, root: &Path) -> Result<()> {
 /// The repository root, regardless of the working directory.
 fn root() -> PathBuf {
     // Cargo also sets the variable at run time, which stays correct when a checkout is moved or copied.
-    let here = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
-    let here = Path::new(&here);
-    here.parent().expect("xtask is a directory of the repository").to_owned()
+    let manifest_directory =
+        std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    let manifest_directory = Path::new(&manifest_directory);
+    manifest_directory.parent().expect("xtask is a directory of the repository").to_owned()
 }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use serde_json::Value;
 
 use crate::cargo::cargo;
-use crate::docker::run_for_text;
+use crate::process::run_for_text;
 
 /// The platforms that Orca is released for. Dependencies of other platforms are never compiled.
 const PLATFORMS: [&str; 2] = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"];
@@ -38,28 +38,29 @@ pub fn packages(root: &Path) -> Result<Vec<Package>> {
 }
 
 /// The direct and indirect dependencies of a workspace member, and the member itself.
-pub fn closure<'a>(packages: &'a [Package], member: &str) -> Vec<&'a Package> {
+pub fn dependency_closure<'a>(packages: &'a [Package], member: &str) -> Vec<&'a Package> {
     let mut pending: Vec<&Package> =
         packages.iter().filter(|package| package.source.is_none() && package.name == member).collect();
-    let mut found = BTreeSet::new();
+    let mut visited = BTreeSet::new();
     while let Some(package) = pending.pop() {
-        if found.insert(&package.id) {
+        if visited.insert(&package.id) {
             pending.extend(packages.iter().filter(|other| package.dependencies.contains(&other.id)));
         }
     }
-    packages.iter().filter(|package| found.contains(&package.id)).collect()
+    packages.iter().filter(|package| visited.contains(&package.id)).collect()
 }
 
 fn parse(json: &str) -> Result<Vec<Package>> {
     let metadata: Value = serde_json::from_str(json)?;
     let nodes = metadata["resolve"]["nodes"].as_array().context("the dependency graph is missing")?;
+
     let mut packages = Vec::new();
     for package in metadata["packages"].as_array().context("the package list is missing")? {
         let required = |key: &str| text(&package[key]).with_context(|| format!("a package has no `{key}`"));
-        let is_product = |kind: &Value| ["lib", "rlib", "cdylib", "proc-macro", "bin"].iter().any(|name| kind == name);
-        let targets = items(&package["targets"]).filter(|target| items(&target["kind"]).any(is_product));
+        let targets = items(&package["targets"]).filter(|target| items(&target["kind"]).any(is_library_or_binary));
         let edges = nodes.iter().filter(|node| node["id"] == package["id"]).flat_map(|node| items(&node["deps"]));
-        let normal = edges.filter(|edge| items(&edge["dep_kinds"]).any(|kind| kind["kind"].is_null()));
+        let normal_edges = edges.filter(|edge| items(&edge["dep_kinds"]).any(|kind| kind["kind"].is_null()));
+
         let mut directory = PathBuf::from(required("manifest_path")?);
         directory.pop();
         packages.push(Package {
@@ -71,10 +72,14 @@ fn parse(json: &str) -> Result<Vec<Package>> {
             source: text(&package["source"]),
             directory,
             crate_roots: targets.filter_map(|target| text(&target["src_path"])).map(PathBuf::from).collect(),
-            dependencies: normal.filter_map(|edge| text(&edge["pkg"])).collect(),
+            dependencies: normal_edges.filter_map(|edge| text(&edge["pkg"])).collect(),
         });
     }
     Ok(packages)
+}
+
+fn is_library_or_binary(kind: &Value) -> bool {
+    ["lib", "rlib", "cdylib", "proc-macro", "bin"].iter().any(|name| kind == name)
 }
 
 fn items(array: &Value) -> impl Iterator<Item = &Value> {
@@ -103,7 +108,8 @@ mod tests {
             ]},
         });
         let packages = parse(&metadata.to_string()).unwrap();
-        let names: Vec<&str> = closure(&packages, "app").iter().map(|package| package.name.as_str()).collect();
+        let names: Vec<&str> =
+            dependency_closure(&packages, "app").iter().map(|package| package.name.as_str()).collect();
         assert_eq!(names, ["app", "direct", "indirect"]);
     }
 }

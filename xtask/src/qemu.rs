@@ -7,7 +7,9 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::docker::{ensure_bed_programs, ensure_package, renew, run, run_for_text};
+use crate::directory::recreate_directory;
+use crate::packages::{ensure_machine_programs, ensure_package};
+use crate::process::{run_for_text, run_quietly};
 
 /// Makes the test skip itself, with this reason.
 pub const SKIP: &str = "ORCA_TEST_SKIP_QEMU";
@@ -21,7 +23,7 @@ const KERNEL_PREFIX: &str = "linux-image-6.1.";
 /// Installs the programs and unpacks the kernel below cargo's target directory, unless that was done before.
 pub fn ensure_guest(target: &Path) -> Result<()> {
     // The test creates network namespaces, as the tests of several machines do.
-    ensure_bed_programs()?;
+    ensure_machine_programs()?;
     ensure!(
         std::env::consts::ARCH == "x86_64",
         "the qemu test requires an x86-64 host, because the guest runs the host's binaries"
@@ -29,20 +31,23 @@ pub fn ensure_guest(target: &Path) -> Result<()> {
     for (program, package) in PROGRAMS {
         ensure_package(program, package)?;
     }
+
     let directory = &target.join("qemu");
     if directory.exists() {
         return Ok(());
     }
-    // Renamed at the end, so that an interrupted run leaves no incomplete kernel.
+
+    // The directory is renamed at the end, so that an interrupted run leaves no incomplete kernel.
     let partial = directory.with_extension("partial");
-    renew(&partial)?;
+    recreate_directory(&partial)?;
     if download(&partial).is_err() {
         // The package lists may be absent or old.
-        run(Command::new("apt-get").arg("update"))?;
+        run_quietly(Command::new("apt-get").arg("update"))?;
         download(&partial)?;
     }
+
     let package = fs::read_dir(&partial)?.next().context("apt-get downloaded no kernel package")??.path();
-    run(Command::new("dpkg").arg("--extract").args([&package, &partial]))?;
+    run_quietly(Command::new("dpkg").arg("--extract").args([&package, &partial]))?;
     fs::remove_file(package)?;
     fs::rename(&partial, directory).with_context(|| format!("cannot create {}", directory.display()))
 }
@@ -52,5 +57,5 @@ fn download(to: &Path) -> Result<()> {
     let package = dependencies.split_whitespace().find(|word| word.starts_with(KERNEL_PREFIX));
     let package =
         package.with_context(|| format!("{METAPACKAGE} does not provide Linux 6.1; the test needs Debian 12"))?;
-    run(Command::new("apt-get").args(["download", package]).current_dir(to))
+    run_quietly(Command::new("apt-get").args(["download", package]).current_dir(to))
 }

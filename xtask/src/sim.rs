@@ -30,11 +30,11 @@ pub struct Arguments {
 }
 
 /// Runs `seeds` seeds, starting with `from`.
-pub fn range(root: &Path, from: u64, seeds: u64) -> Result<()> {
-    self::seeds(root, &Arguments { workload: "general".to_owned(), seeds, from, seed: None, story: false })
+pub fn run_range(root: &Path, from: u64, seeds: u64) -> Result<()> {
+    run_seeds(root, &Arguments { workload: "general".to_owned(), seeds, from, seed: None, story: false })
 }
 
-pub fn seeds(root: &Path, arguments: &Arguments) -> Result<()> {
+pub fn run_seeds(root: &Path, arguments: &Arguments) -> Result<()> {
     let Arguments { workload, seeds, from, seed, story } = arguments;
     let mut sim = cargo(root, &["run", "--quiet", "--profile", "sim", "--package", "orca-tests", "--bin", "sim", "--"]);
     sim.args(["--workload", workload]);

@@ -13,8 +13,9 @@ use std::sync::mpsc;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Args;
 
-use crate::cargo::{cargo, has, in_ci, run};
-use crate::{docker, image, lint, qemu, sim, sshd};
+use crate::cargo::{cargo, has_subcommand, in_ci, run};
+use crate::packages::{ensure_machine_programs, ensure_test_programs};
+use crate::{image, lint, qemu, sim, sshd};
 
 /// The reason why tests that need Docker are skipped.
 const SKIP_DOCKER: &str = "ORCA_TEST_SKIP_DOCKER";
@@ -26,6 +27,9 @@ const SKIPPED: &str = "ORCA_TEST_SKIPPED";
 pub const ORCA: &str = "ORCA_TEST_BINARY";
 /// The simulator seeds that `tests/it/simulation.rs` runs.
 const SEEDS: u64 = 200;
+
+/// Installs the prerequisites of a group of tests, given the repository root.
+type Installer = fn(&Path) -> Result<()>;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -46,7 +50,7 @@ impl Default for Arguments {
     }
 }
 
-pub fn all(root: &Path, arguments: &Arguments) -> Result<()> {
+pub fn run_all(root: &Path, arguments: &Arguments) -> Result<()> {
     run_and_notify(root, arguments, mpsc::channel().0)
 }
 
@@ -54,32 +58,16 @@ pub fn all(root: &Path, arguments: &Arguments) -> Result<()> {
 pub fn run_and_notify(root: &Path, arguments: &Arguments, started: mpsc::Sender<()>) -> Result<()> {
     let Arguments { quick, seeds, runner } = arguments;
     let mut tests = test_runner(root, *quick);
-    let mut reasons = Vec::new();
-    let mut set_up = |variable: &str, need: &str, prepare: &dyn Fn() -> Result<()>| -> Result<()> {
-        let Err(error) = (if *quick { Err(anyhow!("--quick")) } else { prepare() }) else { return Ok(()) };
-        ensure!(
-            *quick || !in_ci(),
-            "the tests that need {need} cannot run, and CI does not allow skipping them: {error:#}"
-        );
-        let reason = format!("tests that need {need}: {error:#}");
-        eprintln!("skipping {reason}");
-        tests.env(variable, &reason);
-        reasons.push(reason);
-        Ok(())
-    };
-    set_up(SKIP_DOCKER, "Docker", &|| image::build(root))?;
-    set_up(SKIP_MACHINES, "machines", &|| {
-        docker::ensure_bed_programs()?;
-        sshd::ensure_unpacked(&target(root))
-    })?;
-    set_up(qemu::SKIP, "qemu", &|| qemu::ensure_guest(&target(root)))?;
+    let reasons = install_prerequisites(root, *quick, &mut tests)?;
     if *quick {
-        docker::ensure_programs()?;
+        ensure_test_programs()?;
     } else if let Err(error) = lint::ensure_web_tools(root) {
         // Only `cargo xtask lint` and `cargo xtask long web` need them.
         eprintln!("the JavaScript tools were not installed: {error:#}");
     }
-    // Together with the tests: the binary alone would have its dependencies built again with fewer features.
+
+    // Build the binaries together with the tests. On their own, their dependencies would be rebuilt with fewer
+    // features.
     run(&mut cargo(root, &["build", "--workspace", "--bins", "--tests"]))?;
 
     let skipped = target(root).join("tests-skipped");
@@ -99,11 +87,42 @@ pub fn run_and_notify(root: &Path, arguments: &Arguments, started: mpsc::Sender<
     }
     outcome?;
     ensure!(count == 0 || *quick || !in_ci(), "no test may be skipped in continuous integration");
-    if *seeds > SEEDS { sim::range(root, SEEDS, seeds - SEEDS) } else { Ok(()) }
+    if *seeds > SEEDS { sim::run_range(root, SEEDS, seeds - SEEDS) } else { Ok(()) }
+}
+
+/// Installs the prerequisites of each group of tests. If that fails, it sets the variable that makes `tests` skip the
+/// group. Returns the reasons for skipping.
+fn install_prerequisites(root: &Path, quick: bool, tests: &mut Command) -> Result<Vec<String>> {
+    let groups: [(&str, &str, Installer); 3] = [
+        (SKIP_DOCKER, "Docker", image::build),
+        (SKIP_MACHINES, "machines", prepare_machines),
+        (qemu::SKIP, "qemu", |root| qemu::ensure_guest(&target(root))),
+    ];
+
+    let mut reasons = Vec::new();
+    for (variable, need, install) in groups {
+        let result = if quick { Err(anyhow!("--quick")) } else { install(root) };
+        let Err(error) = result else { continue };
+        ensure!(
+            quick || !in_ci(),
+            "the tests that need {need} cannot run, and CI does not allow skipping them: {error:#}"
+        );
+
+        let reason = format!("tests that need {need}: {error:#}");
+        eprintln!("skipping {reason}");
+        tests.env(variable, &reason);
+        reasons.push(reason);
+    }
+    Ok(reasons)
+}
+
+fn prepare_machines(root: &Path) -> Result<()> {
+    ensure_machine_programs()?;
+    sshd::ensure_unpacked(&target(root))
 }
 
 fn test_runner(root: &Path, quick: bool) -> Command {
-    if has("nextest") {
+    if has_subcommand("nextest") {
         return cargo(root, &["nextest", "run", "--workspace", "--profile", if quick { "quick" } else { "default" }]);
     }
     eprintln!("cargo-nextest is not installed (`cargo install --locked cargo-nextest`); using the slower `cargo test`");

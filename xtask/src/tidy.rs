@@ -41,6 +41,7 @@ pub fn run(root: &Path) -> Result<()> {
     findings.extend(source::check(root, &files)?);
     findings.extend(map::check(root, &files));
     findings.extend(licences::check(&packages));
+
     for finding in &findings {
         eprintln!("{finding}");
     }
@@ -56,6 +57,7 @@ pub fn files(root: &Path) -> Result<Vec<PathBuf>> {
     let mut git = Command::new("git");
     git.current_dir(root).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
     let output = git.output().context("cannot run git")?;
+
     ensure!(output.status.success(), "git ls-files failed: {}", String::from_utf8_lossy(&output.stderr).trim());
     let text = String::from_utf8(output.stdout).context("a file name is not valid UTF-8")?;
     let mut files: Vec<PathBuf> = text.split_terminator('\0').map(PathBuf::from).collect();

@@ -47,7 +47,7 @@ pub fn build(root: &Path) -> Result<()> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Verified {
     /// Rebuilt and byte-identical.
-    pub same: usize,
+    pub up_to_date: usize,
     /// Built by a compiler that is not installed. Each was listed on stderr.
     pub not_compared: usize,
 }
@@ -64,7 +64,7 @@ pub fn verify(root: &Path) -> Result<Verified> {
         match &compiler {
             Ok(compiler) if compiler.label == built_by => {
                 if compiler.build(root, guest)? == committed {
-                    verified.same += 1;
+                    verified.up_to_date += 1;
                 } else {
                     stale.push(guest.committed);
                 }
@@ -73,14 +73,15 @@ pub fn verify(root: &Path) -> Result<Verified> {
                 verified.not_compared += 1;
                 eprintln!("{} was built by {built_by}; the installed compiler is {}", guest.committed, compiler.label);
             }
-            Err(none) => {
+            Err(error) => {
                 verified.not_compared += 1;
-                eprintln!("{} was built by {built_by}; {none}", guest.committed);
+                eprintln!("{} was built by {built_by}; {error}", guest.committed);
             }
         }
     }
-    let Verified { same, not_compared } = verified;
-    eprintln!("components: {same} up to date, {not_compared} not compared");
+
+    let Verified { up_to_date, not_compared } = verified;
+    eprintln!("components: {up_to_date} up to date, {not_compared} not compared");
     ensure!(stale.is_empty(), "{} no longer match their sources; run `cargo xtask wasm build`", stale.join(", "));
     Ok(verified)
 }
@@ -88,14 +89,14 @@ pub fn verify(root: &Path) -> Result<Verified> {
 struct Compiler {
     rustc: PathBuf,
     sysroot: PathBuf,
-    way: Way,
+    method: BuildMethod,
     /// The version and target, as recorded in the components.
     label: String,
 }
 
-enum Way {
+enum BuildMethod {
     /// The target is installed; cargo writes components.
-    Installed,
+    InstalledTarget,
     /// The standard library is compiled too, and linked by the `rust-lld` of any toolchain.
     WithStandardLibrary { linker: PathBuf },
 }
@@ -108,30 +109,33 @@ impl Compiler {
         let candidates = [env::var_os("RUSTC").map_or_else(|| "rustc".into(), PathBuf::from), "/usr/bin/rustc".into()];
         let sysroots: Vec<(PathBuf, PathBuf)> =
             candidates.into_iter().filter_map(|rustc| Some((rustc.clone(), sysroot(&rustc)?))).collect();
+
         for (rustc, sysroot) in &sysroots {
             if sysroot.join("lib/rustlib").join(COMPONENT_TARGET).is_dir() {
-                return Compiler::new(rustc, sysroot, Way::Installed, COMPONENT_TARGET);
+                return Compiler::new(rustc, sysroot, BuildMethod::InstalledTarget, COMPONENT_TARGET);
             }
         }
+
         let linker = sysroots.iter().find_map(|(_, sysroot)| linker(sysroot));
         for (rustc, sysroot) in &sysroots {
             if let Some(linker) = &linker
                 && sysroot.join("lib/rustlib/src/rust/library/std").is_dir()
             {
-                let way = Way::WithStandardLibrary { linker: linker.clone() };
-                return Compiler::new(rustc, sysroot, way, CORE_TARGET);
+                let method = BuildMethod::WithStandardLibrary { linker: linker.clone() };
+                return Compiler::new(rustc, sysroot, method, CORE_TARGET);
             }
         }
+
         bail!(
             "no wasm32 compiler is installed; run `rustup target add {COMPONENT_TARGET}`, or on Debian `apt-get \
              install rustc-web rust-web-src`"
         )
     }
 
-    fn new(rustc: &Path, sysroot: &Path, way: Way, target: &str) -> Result<Compiler> {
+    fn new(rustc: &Path, sysroot: &Path, method: BuildMethod, target: &str) -> Result<Compiler> {
         let version = output(rustc, &["--version"]).with_context(|| format!("cannot run {}", rustc.display()))?;
         let label = format!("{version} for {target}");
-        Ok(Compiler { rustc: rustc.to_owned(), sysroot: sysroot.to_owned(), way, label })
+        Ok(Compiler { rustc: rustc.to_owned(), sysroot: sysroot.to_owned(), method, label })
     }
 
     fn build(&self, root: &Path, guest: &Guest) -> Result<Vec<u8>> {
@@ -142,13 +146,14 @@ impl Compiler {
             .args(["build", "--quiet", "--release", "--locked", "--target-dir"])
             .arg(&target_dir)
             .env("RUSTC", &self.rustc)
-            .env("CARGO_ENCODED_RUSTFLAGS", self.remapped(root)?);
-        let target = match &self.way {
-            Way::Installed => {
+            .env("CARGO_ENCODED_RUSTFLAGS", self.path_remapping_flags(root)?);
+
+        let target = match &self.method {
+            BuildMethod::InstalledTarget => {
                 cargo.args(["--target", COMPONENT_TARGET]);
                 COMPONENT_TARGET
             }
-            Way::WithStandardLibrary { linker } => {
+            BuildMethod::WithStandardLibrary { linker } => {
                 cargo
                     .args(["--target", CORE_TARGET, "-Z", "build-std=std,panic_abort"])
                     .env("RUSTC_BOOTSTRAP", "1")
@@ -161,12 +166,13 @@ impl Compiler {
 
         let file = target_dir.join(target).join("release").join(guest.crate_name).with_extension("wasm");
         let mut bytes = fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
-        if let Way::WithStandardLibrary { .. } = self.way {
+        if let BuildMethod::WithStandardLibrary { .. } = self.method {
             bytes = ComponentEncoder::default()
                 .module(&bytes)
                 .and_then(|encoder| encoder.validate(true).encode())
                 .with_context(|| format!("{} is not a component", guest.crate_name))?;
         }
+
         let mut metadata = AddMetadata::default();
         metadata.processed_by = vec![(PRODUCER.to_owned(), self.label.clone())];
         metadata.to_wasm(&bytes).with_context(|| format!("cannot record the compiler in {}", guest.crate_name))
@@ -174,20 +180,22 @@ impl Compiler {
 
     /// Flags that remove local paths from panic messages. Those paths are private, and would make the output differ
     /// between machines.
-    fn remapped(&self, root: &Path) -> Result<OsString> {
+    fn path_remapping_flags(&self, root: &Path) -> Result<OsString> {
         let home = env::var_os("CARGO_HOME")
             .map(PathBuf::from)
             .or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cargo")))
             .context("neither CARGO_HOME nor HOME is set")?;
-        let mut from = vec![(root.to_owned(), "/orca"), (self.sysroot.join("lib/rustlib/src/rust"), "/rustc")];
+
+        let mut mappings = vec![(root.to_owned(), "/orca"), (self.sysroot.join("lib/rustlib/src/rust"), "/rustc")];
         // Each registry has a directory named after it.
         if let Ok(registries) = fs::read_dir(home.join("registry/src")) {
             for registry in registries {
-                from.push((registry?.path(), "/crates"));
+                mappings.push((registry?.path(), "/crates"));
             }
         }
+
         let mut flags = OsString::new();
-        for (path, to) in from {
+        for (path, to) in mappings {
             if !flags.is_empty() {
                 flags.push("\u{1f}");
             }

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 
 use crate::cargo::run;
 use crate::conda;
-use crate::docker::{ensure_package, is_installed};
+use crate::packages::{ensure_package, is_installed};
 
 pub fn check(root: &Path) -> Result<()> {
     // Without shellcheck, actionlint silently skips the scripts in `run` steps.

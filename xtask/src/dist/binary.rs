@@ -11,7 +11,7 @@ use object::{Architecture, Object as _};
 use super::glibc;
 use crate::arm64;
 use crate::cargo::run;
-use crate::docker::run_for_text;
+use crate::process::run_for_text;
 
 #[derive(Debug)]
 pub struct Binary {
@@ -32,7 +32,7 @@ impl Binary {
         Ok(Binary { path: path.to_owned(), architecture, emulator })
     }
 
-    /// It can differ from the version of this checkout.
+    /// The version that the binary reports, which can differ from the version of this checkout.
     pub fn version(&self) -> Result<String> {
         let output = run_for_text(self.command().arg("--version"))?;
         let version = output.trim().strip_prefix("orca ");

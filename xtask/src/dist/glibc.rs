@@ -29,7 +29,7 @@ impl fmt::Display for Version {
 
 /// Fails if the ELF file requires a glibc newer than `max`.
 pub fn check(binary: &[u8], max: &Version) -> Result<()> {
-    if let Some(required) = newest(&symbol_versions(binary).context("cannot parse the ELF file")?)? {
+    if let Some(required) = newest_version(&symbol_versions(binary).context("cannot parse the ELF file")?)? {
         ensure!(
             required <= *max,
             "it requires glibc {required}, but the limit is {max}; find the symbols with `objdump -T`, and avoid them \
@@ -42,7 +42,9 @@ pub fn check(binary: &[u8], max: &Version) -> Result<()> {
 /// The symbol versions that the file requires from shared libraries, such as `GLIBC_2.34` and `GCC_3.0`.
 fn symbol_versions(binary: &[u8]) -> Result<Vec<String>> {
     let file = ElfFile64::<Endianness>::parse(binary)?;
-    let (endian, sections) = (file.endian(), file.elf_section_table());
+    let endian = file.endian();
+    let sections = file.elf_section_table();
+
     let mut names = Vec::new();
     // A static binary has no such section.
     if let Some((libraries, strings)) = sections.gnu_verneed(endian, binary)? {
@@ -56,7 +58,7 @@ fn symbol_versions(binary: &[u8]) -> Result<Vec<String>> {
     Ok(names)
 }
 
-fn newest(symbol_versions: &[String]) -> Result<Option<Version>> {
+fn newest_version(symbol_versions: &[String]) -> Result<Option<Version>> {
     let mut newest = None;
     for name in symbol_versions.iter().filter_map(|name| name.strip_prefix("GLIBC_")) {
         // The marker for packed relocations has no number. Other unnumbered markers are rejected.
@@ -72,7 +74,7 @@ mod tests {
 
     fn required(names: &str) -> Result<Option<String>> {
         let names: Vec<String> = names.split(' ').map(str::to_owned).collect();
-        Ok(newest(&names)?.map(|version| version.to_string()))
+        Ok(newest_version(&names)?.map(|version| version.to_string()))
     }
 
     #[test]
@@ -91,10 +93,10 @@ mod tests {
     #[cfg(target_env = "gnu")]
     fn a_real_binary_passes_at_its_own_version_and_fails_below_it() {
         let binary = std::fs::read(std::env::current_exe().unwrap()).unwrap();
-        let own = newest(&symbol_versions(&binary).unwrap()).unwrap().unwrap();
-        check(&binary, &own).unwrap();
+        let own_version = newest_version(&symbol_versions(&binary).unwrap()).unwrap().unwrap();
+        check(&binary, &own_version).unwrap();
         let error = check(&binary, &"2.3".parse().unwrap()).unwrap_err().to_string();
-        assert!(error.starts_with(&format!("it requires glibc {own}, but the limit is 2.3;")), "{error}");
-        assert!(check(b"#!/bin/sh\n", &own).is_err());
+        assert!(error.starts_with(&format!("it requires glibc {own_version}, but the limit is 2.3;")), "{error}");
+        assert!(check(b"#!/bin/sh\n", &own_version).is_err());
     }
 }

@@ -32,6 +32,7 @@ pub fn render(packages: &[&Package]) -> Result<String> {
         if !authors.is_empty() {
             writeln!(notices, "  Authors: {}", authors.join(", "))?;
         }
+
         let files = licence_files(directory).with_context(|| format!("cannot read {}", directory.display()))?;
         if files.is_empty() {
             writeln!(notices, "  The package contains no licence file; the standard text applies.")?;
@@ -46,6 +47,7 @@ pub fn render(packages: &[&Package]) -> Result<String> {
             writeln!(notices, "  {}: text {}", file.strip_prefix(directory)?.display(), index + 1)?;
         }
     }
+
     for (index, text) in texts.iter().enumerate() {
         writeln!(notices, "\n======== Text {} ========\n\n{text}", index + 1)?;
     }
@@ -81,6 +83,7 @@ mod tests {
             fs::create_dir_all(root.join(file).parent().unwrap()).unwrap();
             fs::write(root.join(file), text).unwrap();
         }
+
         let packages = ["a", "b", "bare", "own"].map(|name| Package {
             name: name.to_owned(),
             version: "1.0.0".to_owned(),
@@ -89,6 +92,7 @@ mod tests {
             directory: root.join(name),
             ..Package::default()
         });
+
         let notices = render(&packages.each_ref()).unwrap();
         fs::remove_dir_all(root).unwrap();
         for expected in [

@@ -8,7 +8,10 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::docker::{ensure_package, hash_of, import, is_current, is_installed, renew, run, run_for_text};
+use crate::directory::recreate_directory;
+use crate::docker::{hash_file, import, is_current};
+use crate::packages::{ensure_package, is_installed};
+use crate::process::{run_for_text, run_quietly};
 
 const POSTGRES: &str = "usr/lib/postgresql/15";
 /// Starts like the official image: as root, then as `postgres`, with a new database if the volume is empty.
@@ -22,18 +25,18 @@ const POSTGRES_START: &str = "chown postgres $PGDATA && chmod 700 $PGDATA && exe
 
 /// Builds `orca-example/redis:7`, `orca-test/postgres:15` and `orca-test/{busybox,node,nginx-php,gunicorn,orders,ledger}:1`.
 pub fn build(root: &Path) -> Result<()> {
-    let built = root.join("target/images");
-    redis(&built)?;
-    postgres(&built)?;
-    busybox(&built)?;
-    node(root, &built)?;
-    nginx_php(&built)?;
-    gunicorn(&built)?;
-    web_application(root, &built, "orders", &[])?;
-    web_application(root, &built, "ledger", &["VOLUME /data"])
+    let output = root.join("target/images");
+    build_redis(&output)?;
+    build_postgres(&output)?;
+    build_busybox(&output)?;
+    build_node(root, &output)?;
+    build_nginx_php(&output)?;
+    build_gunicorn(&output)?;
+    build_web_application(root, &output, "orders", &[])?;
+    build_web_application(root, &output, "ledger", &["VOLUME /data"])
 }
 
-fn redis(built: &Path) -> Result<()> {
+fn build_redis(output: &Path) -> Result<()> {
     const TAG: &str = "orca-example/redis:7";
     let changes = [
         r#"ENTRYPOINT ["/usr/bin/redis-server", "--bind", "0.0.0.0", "--protected-mode", "no", "--dir", "/data"]"#
@@ -44,7 +47,8 @@ fn redis(built: &Path) -> Result<()> {
     if is_current(TAG, 0, &changes) {
         return Ok(());
     }
-    let image = Image::unpack(&built.join("redis"), &["redis-server", "redis-tools"])?;
+
+    let image = Image::unpack(&output.join("redis"), &["redis-server", "redis-tools"])?;
     image.add_program("usr/bin/redis-check-rdb")?;
     image.add_program("usr/bin/redis-cli")?;
     // The server is the same program under another name.
@@ -53,7 +57,7 @@ fn redis(built: &Path) -> Result<()> {
     import(&image.files, TAG, 0, &changes)
 }
 
-fn postgres(built: &Path) -> Result<()> {
+fn build_postgres(output: &Path) -> Result<()> {
     const TAG: &str = "orca-test/postgres:15";
     const PROGRAMS: [&str; 8] = [
         "bin/postgres",
@@ -65,6 +69,7 @@ fn postgres(built: &Path) -> Result<()> {
         "lib/plpgsql.so",
         "lib/dict_snowball.so",
     ];
+
     let changes = [
         format!("CMD {}", serde_json::json!(["sh", "-c", POSTGRES_START])),
         format!("ENV PATH=/bin:/{POSTGRES}/bin PGDATA=/var/lib/postgresql/data PGHOST=/tmp PGUSER=postgres"),
@@ -73,72 +78,85 @@ fn postgres(built: &Path) -> Result<()> {
     if is_current(TAG, PROGRAMS.len() as u64, &changes) {
         return Ok(());
     }
-    let image = Image::unpack(&built.join("postgres"), &["postgresql-15", "postgresql-client-15", "busybox-static"])?;
+
+    let image = Image::unpack(&output.join("postgres"), &["postgresql-15", "postgresql-client-15", "busybox-static"])?;
     for program in PROGRAMS {
         image.add_program(&format!("{POSTGRES}/{program}"))?;
     }
     image.add_directory("usr/share/postgresql/15")?;
+
     copy(&image.unpacked.join("bin/busybox"), &image.files.join("bin/busybox"))?;
     for applet in ["sh", "su", "chown", "chmod"] {
         symlink("busybox", image.files.join("bin").join(applet))?;
     }
+
     for directory in ["etc", "usr/share/zoneinfo", "var/lib/postgresql/data"] {
         fs::create_dir_all(image.files.join(directory))?;
     }
     fs::write(image.files.join("etc/passwd"), "root:x:0:0::/:/bin/sh\npostgres:x:999:999::/tmp:/bin/sh\n")?;
     fs::write(image.files.join("etc/group"), "root:x:0:\npostgres:x:999:\n")?;
+
     import(&image.files, TAG, PROGRAMS.len() as u64, &changes)
 }
 
 /// The base image of the Dockerfiles that need only a shell.
-fn busybox(built: &Path) -> Result<()> {
+fn build_busybox(output: &Path) -> Result<()> {
     const TAG: &str = "orca-test/busybox:1";
     let changes = ["ENV PATH=/bin".to_owned()];
     if is_current(TAG, 0, &changes) {
         return Ok(());
     }
-    let image = Image::unpack(&built.join("busybox"), &["busybox-static"])?;
+
+    let image = Image::unpack(&output.join("busybox"), &["busybox-static"])?;
     image.add_busybox()?;
     import(&image.files, TAG, 0, &changes)
 }
 
 /// This machine's Node.js, a shell, and the libraries of `tests/source/node` in `/node_modules`.
-fn node(root: &Path, built: &Path) -> Result<()> {
+fn build_node(root: &Path, output: &Path) -> Result<()> {
     const TAG: &str = "orca-test/node:1";
     /// Debian's Node.js loads these built-in modules from `/usr/share/nodejs`.
     const BUILT_IN: [&str; 5] = ["acorn", "acorn-walk", "cjs-module-lexer", "minimatch", "undici"];
+
     let sources = root.join("tests/source/node");
     let changes = ["ENV PATH=/usr/bin:/bin".to_owned(), "WORKDIR /srv".to_owned()];
-    let inputs = hash_of(&sources.join("package-lock.json"))?;
+    let inputs = hash_file(&sources.join("package-lock.json"))?;
     if is_current(TAG, inputs, &changes) {
         return Ok(());
     }
+
     ensure_package("node", "nodejs")?;
     ensure_package("npm", "npm")?;
-    let image = Image::unpack(&built.join("node"), &["busybox-static"])?;
+    let image = Image::unpack(&output.join("node"), &["busybox-static"])?;
     image.add_busybox()?;
+
     let program = run_for_text(Command::new("node").args(["--print", "process.execPath"]))?;
     copy(Path::new(program.trim()), &image.unpacked.join("usr/bin/node"))?;
     image.add_program("usr/bin/node")?;
     for module in BUILT_IN.map(|name| Path::new("/usr/share/nodejs").join(name)).iter().filter(|path| path.exists()) {
-        run(Command::new("cp").args(["--recursive", "--dereference", "--parents"]).arg(module).arg(&image.files))?;
+        run_quietly(
+            Command::new("cp").args(["--recursive", "--dereference", "--parents"]).arg(module).arg(&image.files),
+        )?;
     }
+
     for file in ["package.json", "package-lock.json"] {
         copy(&sources.join(file), &image.files.join(file))?;
     }
-    run(Command::new("npm").args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(&image.files))?;
+    run_quietly(
+        Command::new("npm").args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(&image.files),
+    )?;
     import(&image.files, TAG, inputs, &changes)
 }
 
 /// nginx and php-fpm, without configuration. They share most of their libraries.
-fn nginx_php(built: &Path) -> Result<()> {
+fn build_nginx_php(output: &Path) -> Result<()> {
     const TAG: &str = "orca-test/nginx-php:1";
     let changes = ["ENV PATH=/usr/sbin".to_owned()];
     if is_current(TAG, 0, &changes) {
         return Ok(());
     }
 
-    let image = Image::unpack(&built.join("nginx-php"), &["nginx", "php8.2-fpm"])?;
+    let image = Image::unpack(&output.join("nginx-php"), &["nginx", "php8.2-fpm"])?;
     image.add_program("usr/sbin/nginx")?;
     image.add_program("usr/sbin/php-fpm8.2")?;
 
@@ -152,7 +170,7 @@ fn nginx_php(built: &Path) -> Result<()> {
 }
 
 /// Python with gunicorn, psycopg2 and redis-py, without an application.
-fn gunicorn(built: &Path) -> Result<()> {
+fn build_gunicorn(output: &Path) -> Result<()> {
     const TAG: &str = "orca-test/gunicorn:1";
     let changes = ["ENV PATH=/usr/bin".to_owned(), "WORKDIR /srv".to_owned()];
     if is_current(TAG, 0, &changes) {
@@ -160,28 +178,31 @@ fn gunicorn(built: &Path) -> Result<()> {
     }
 
     // apt omits the dependencies that the host has, unless they are listed.
-    let redis = ["python3-redis", "python3-async-timeout", "python3-deprecated", "python3-packaging", "python3-wrapt"];
-    let image = unpack_python(&built.join("gunicorn"), &redis)?;
+    let redis_packages =
+        ["python3-redis", "python3-async-timeout", "python3-deprecated", "python3-packaging", "python3-wrapt"];
+    let image = unpack_python(&output.join("gunicorn"), &redis_packages)?;
 
     // Otherwise every container compiles the libraries again. The import resets the timestamps.
     let mut compile = Command::new(image.unpacked.join("usr/bin/python3.11"));
     compile.args(["-m", "compileall", "-q", "--invalidation-mode=unchecked-hash"]);
-    run(compile.arg(image.files.join("usr/lib")))?;
+    run_quietly(compile.arg(image.files.join("usr/lib")))?;
 
     import(&image.files, TAG, 0, &changes)
 }
 
 /// An application in `tests/acceptance`, with Python, gunicorn, psycopg2 and SQLite.
-fn web_application(root: &Path, built: &Path, name: &str, instructions: &[&str]) -> Result<()> {
-    let (tag, source) = (format!("orca-test/{name}:1"), root.join(format!("tests/acceptance/{name}.py")));
+fn build_web_application(root: &Path, output: &Path, name: &str, instructions: &[&str]) -> Result<()> {
+    let tag = format!("orca-test/{name}:1");
+    let source = root.join(format!("tests/acceptance/{name}.py"));
     let server = ["python3", "-m", "gunicorn", "--bind=0.0.0.0:8000", "--threads=4", &format!("{name}:application")];
     let mut changes = vec![format!("CMD {}", serde_json::json!(server))];
     changes.extend(["ENV PATH=/usr/bin", "WORKDIR /srv"].iter().chain(instructions).map(ToString::to_string));
-    let inputs = hash_of(&source)?;
+    let inputs = hash_file(&source)?;
     if is_current(&tag, inputs, &changes) {
         return Ok(());
     }
-    let image = unpack_python(&built.join(name), &[])?;
+
+    let image = unpack_python(&output.join(name), &[])?;
     copy(&source, &image.files.join(format!("srv/{name}.py")))?;
     import(&image.files, &tag, inputs, &changes)
 }
@@ -222,15 +243,17 @@ impl Image {
             "an image needs the Debian package {}, but apt-get is not available",
             packages[0]
         );
-        renew(directory)?;
+
+        recreate_directory(directory)?;
         let [downloads, unpacked, files] = ["packages", "unpacked", "files"].map(|name| directory.join(name));
         download(packages, &downloads)?;
         for package in fs::read_dir(&downloads)? {
             let package = package?.path();
             if package.extension().is_some_and(|extension| extension == "deb") {
-                run(Command::new("dpkg").arg("--extract").args([&package, &unpacked]))?;
+                run_quietly(Command::new("dpkg").arg("--extract").args([&package, &unpacked]))?;
             }
         }
+
         fs::create_dir_all(files.join("tmp"))?;
         fs::set_permissions(files.join("tmp"), fs::Permissions::from_mode(0o1777))?;
         Ok(Image { unpacked, files })
@@ -240,6 +263,7 @@ impl Image {
     fn add_program(&self, program: &str) -> Result<()> {
         let source = self.unpacked.join(program);
         copy(&source, &self.files.join(program))?;
+
         let triple = format!("{}-linux-gnu", std::env::consts::ARCH);
         let search = std::env::join_paths(["usr/lib", "lib"].map(|lib| self.unpacked.join(lib).join(&triple)))?;
         let listing = run_for_text(Command::new("ldd").arg(&source).env("LD_LIBRARY_PATH", search))?;
@@ -267,7 +291,7 @@ impl Image {
 
     fn add_directory(&self, directory: &str) -> Result<()> {
         let mut cp = Command::new("cp");
-        run(cp.current_dir(&self.unpacked).args(["--archive", "--parents", directory]).arg(&self.files))
+        run_quietly(cp.current_dir(&self.unpacked).args(["--archive", "--parents", directory]).arg(&self.files))
     }
 }
 
@@ -277,11 +301,12 @@ fn download(packages: &[&str], to: &Path) -> Result<()> {
     let archives = format!("Dir::Cache::archives={}", to.display());
     let mut apt = Command::new("apt-get");
     apt.args(["install", "--yes", "--no-install-recommends", "--download-only", "--reinstall"]);
-    // Works for an ordinary user too: only the downloads directory is written to.
+    // This also works without root, because only the download directory is written to.
     apt.args(["-o", "Debug::NoLocking=1", "-o", &archives]).args(packages);
-    if run(&mut apt).is_err() {
-        run(Command::new("apt-get").arg("update")).context("cannot update the package lists")?;
-        run(&mut apt)?;
+
+    if run_quietly(&mut apt).is_err() {
+        run_quietly(Command::new("apt-get").arg("update")).context("cannot update the package lists")?;
+        run_quietly(&mut apt)?;
     }
     Ok(())
 }

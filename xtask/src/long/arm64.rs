@@ -10,9 +10,12 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
+use crate::arm64;
 use crate::cargo::{cargo, run};
+use crate::directory::recreate_directory;
+use crate::packages::ensure_package;
+use crate::process::run_quietly;
 use crate::test::{ORCA, target};
-use crate::{arm64, docker};
 
 /// The path of an ARM64 `orca`, to use instead of building one.
 const ARM64_ORCA: &str = "ORCA_TEST_ARM64_BINARY";
@@ -23,31 +26,34 @@ const MASK: &str = r"\xff\xff\xff\xff\xff\xff\xff\x00\xff\xff\xff\xff\xff\xff\xf
 
 pub fn test(root: &Path) -> Result<()> {
     ensure!(std::env::consts::ARCH == "x86_64", "this test needs an x86-64 machine; on ARM64, run `cargo xtask test`");
-    docker::ensure_package("curl", "curl")?;
+    ensure_package("curl", "curl")?;
     let directory = arm64::cache(root)?.join("test");
-    docker::renew(&directory)?;
+    recreate_directory(&directory)?;
     let runner = write_runner(&directory, &arm64::qemu(root)?)?;
-    docker::run(Command::new(&runner).arg("true"))
+    run_quietly(Command::new(&runner).arg("true"))
         .context("cannot register qemu in a user namespace; the test needs Linux 6.7 or later with binfmt_misc")?;
 
-    let foreign = match std::env::var_os(ARM64_ORCA) {
+    let arm64_orca = match std::env::var_os(ARM64_ORCA) {
         Some(path) => std::path::absolute(path)?,
         // An unoptimized build is too slow under emulation.
         None => arm64::build(root, cargo(root, &["build", "--profile", "dist", "--locked", "--package", "orca"]))?,
     };
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "arm64"]))?;
-    let (native, release) = (root.join(target(root)).join("debug/orca"), directory.join("release"));
+    let native_orca = root.join(target(root)).join("debug/orca");
+    let release = directory.join("release");
     let mut dist = cargo(root, &["xtask", "dist", "--binary"]);
-    run(dist.args([&native, &foreign]).arg("--out").arg(&release))?;
+    run(dist.args([&native_orca, &arm64_orca]).arg("--out").arg(&release))?;
 
     let runner = format!("target.x86_64-unknown-linux-gnu.runner={}", serde_json::to_string(&[runner])?);
     let mut test = cargo(root, &["test", "--config", &runner, "--workspace", "--test", "arm64", "--", "--nocapture"]);
-    run(test.env(ORCA, native).env("ORCA_TEST_RELEASE", release))
+    run(test.env(ORCA, native_orca).env("ORCA_TEST_RELEASE", release))
 }
 
 /// Writes a script that runs its arguments in a namespace where ARM64 binaries are executable.
 fn write_runner(directory: &Path, qemu: &Path) -> Result<PathBuf> {
-    let (interpreter, runner) = (directory.join("interpreter"), directory.join("runner"));
+    let interpreter = directory.join("interpreter");
+    let runner = directory.join("runner");
+
     // With the flag P, the interpreter receives the binary's path and then all original arguments.
     let emulate = format!(
         "binary=$1 name=$2\nshift 2\nexec '{}' -L {} -0 \"$name\" \"$binary\" \"$@\"",
@@ -55,6 +61,7 @@ fn write_runner(directory: &Path, qemu: &Path) -> Result<PathBuf> {
         arm64::SYSROOT
     );
     write_script(&interpreter, &emulate)?;
+
     let rule = format!(":qemu-aarch64:M::{MAGIC}:{MASK}:{}:P", interpreter.display());
     let register = "mount -t binfmt_misc none /proc/sys/fs/binfmt_misc\n\
                     printf %s \"$0\" >/proc/sys/fs/binfmt_misc/register\n\

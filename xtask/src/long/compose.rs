@@ -14,6 +14,7 @@ pub fn test(root: &Path, corpus: &[PathBuf]) -> Result<()> {
         let mut test = cargo(root, &["test", "--workspace", "--test", "differential"]);
         return run(test.env("ORCA_TEST_COMPOSE", docker_compose(root)?));
     }
+
     let directories = corpus.iter().map(std::path::absolute).collect::<Result<Vec<_>, _>>()?;
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "compose_corpus"]))?;
     let mut test = cargo(root, &["test", "--workspace", "--test", "compose_corpus", "--", "--nocapture"]);

@@ -30,6 +30,7 @@ pub fn test(root: &Path, only: Option<&str>, seconds: u32) -> Result<()> {
     fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let fuzzer = directory.join("fuzzer");
     build(root, &fuzzer)?;
+
     for name in TARGETS.into_iter().filter(|name| only.is_none_or(|only| only == *name)) {
         let corpus = directory.join(name);
         fs::create_dir_all(&corpus).with_context(|| format!("cannot create {}", corpus.display()))?;
@@ -38,7 +39,8 @@ pub fn test(root: &Path, only: Option<&str>, seconds: u32) -> Result<()> {
         command.args([format!("-max_total_time={seconds}"), format!("-artifact_prefix={name}-")]);
         command.arg("-timeout=10").arg(corpus).arg(root.join("fuzz/seeds").join(name));
         run(&mut command).with_context(|| {
-            let (inputs, fuzzer) = (directory.display(), fuzzer.display());
+            let inputs = directory.display();
+            let fuzzer = fuzzer.display();
             format!("the input is saved in {inputs}; repeat it with `ORCA_FUZZ_TARGET={name} {fuzzer} FILE`")
         })?;
     }
@@ -52,12 +54,15 @@ fn build(root: &Path, fuzzer: &Path) -> Result<()> {
         "{} is missing; run `sudo apt-get install libfuzzer-14-dev g++`, or set {LIBFUZZER} to the path of libFuzzer.a",
         libfuzzer.display()
     );
+
     let host = Command::new("rustc").args(["--print", "host-tuple"]).output().context("cannot run rustc")?;
     ensure!(host.status.success(), "`rustc --print host-tuple` failed: {}", host.status);
     let host = String::from_utf8_lossy(&host.stdout).trim().to_owned();
+
     // With an explicit target, the flags do not apply to build scripts and procedural macros.
     let mut library = cargo(root, &["rustc", "--package", "orca-fuzz", "--crate-type", "staticlib", "--target", &host]);
     run(library.env("RUSTFLAGS", FLAGS.join(" ")))?;
+
     let library = root.join(target(root)).join(host).join("debug/liborca_fuzz.a");
     let mut link = Command::new("c++");
     run(link.arg(libfuzzer).arg(library).args(["-pthread", "-ldl", "-o"]).arg(fuzzer))

@@ -6,8 +6,9 @@ use anyhow::Result;
 use clap::Args;
 
 use crate::cargo::{cargo, run};
+use crate::image;
+use crate::packages::ensure_machine_programs;
 use crate::test::{ORCA, target};
-use crate::{docker, image};
 
 const DEFAULT_STEPS: u32 = 60;
 
@@ -26,7 +27,7 @@ pub struct Arguments {
 
 pub fn test(root: &Path, arguments: &Arguments) -> Result<()> {
     image::build(root)?;
-    docker::ensure_bed_programs()?;
+    ensure_machine_programs()?;
 
     let orca = match std::env::var_os(ORCA) {
         Some(path) => path.into(),

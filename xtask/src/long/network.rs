@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 use crate::cargo::{cargo, run};
+use crate::directory::recreate_directory;
+use crate::packages::ensure_machine_programs;
 use crate::test::{ORCA, target};
 use crate::{debian, docker, image};
 
@@ -14,12 +16,13 @@ const UNSTABLE: &str = "sid";
 
 pub fn test(root: &Path, name: &str, filter: &str) -> Result<()> {
     let output = std::path::absolute(root.join(target(root)))?;
-    docker::ensure_bed_programs()?;
+    ensure_machine_programs()?;
     docker::ensure_engine()?;
     docker::build_app(root)?;
     if name == "network" {
         image::build_lookup(root)?;
     }
+
     let engine = unpack_docker(&output.join("long-network"))?;
     let orca = match std::env::var_os(ORCA) {
         Some(path) => std::path::absolute(path)?,
@@ -28,6 +31,7 @@ pub fn test(root: &Path, name: &str, filter: &str) -> Result<()> {
             output.join("debug/orca")
         }
     };
+
     let mut test = cargo(root, &["test", "--workspace", "--test", name, "--", "--nocapture", "--test-threads=1"]);
     run(test.arg(filter).env(ORCA, orca).env("ORCA_TEST_DOCKER_ROOT", engine))
 }
@@ -35,11 +39,13 @@ pub fn test(root: &Path, name: &str, filter: &str) -> Result<()> {
 /// Unpacks Docker, buildx and containerd from Debian unstable, without changing the host's package lists. They run with
 /// the C library and the runc of Debian 12.
 fn unpack_docker(cache: &Path) -> Result<PathBuf> {
-    let (unpacked, work) = (cache.join("docker"), cache.join("download"));
+    let unpacked = cache.join("docker");
+    let work = cache.join("download");
     if unpacked.join("usr/libexec/docker/cli-plugins/docker-buildx").is_file() {
         return Ok(unpacked);
     }
-    docker::renew(&unpacked)?;
+
+    recreate_directory(&unpacked)?;
     let files = debian::unpack(UNSTABLE, &["docker.io", "containerd", "docker-cli", "docker-buildx"], &work)?;
     fs::rename(&files, &unpacked).with_context(|| format!("cannot create {}", unpacked.display()))?;
     fs::remove_dir_all(&work).with_context(|| format!("cannot remove {}", work.display()))?;

@@ -6,13 +6,15 @@ use anyhow::Result;
 
 use crate::cargo::{cargo, run};
 use crate::docker;
+use crate::packages::{ensure_machine_programs, ensure_package};
 use crate::test::{ORCA, target};
 
 pub fn test(root: &Path, only: &str) -> Result<()> {
-    docker::ensure_bed_programs()?;
-    docker::ensure_package("tmux", "tmux")?;
+    ensure_machine_programs()?;
+    ensure_package("tmux", "tmux")?;
     docker::ensure_engine()?;
     docker::build_app(root)?;
+
     let orca = match std::env::var_os(ORCA) {
         Some(path) => path.into(),
         None => {
@@ -20,6 +22,7 @@ pub fn test(root: &Path, only: &str) -> Result<()> {
             root.join(target(root)).join("debug/orca")
         }
     };
+
     let mut test = cargo(root, &["test", "--workspace", "--test", "operations", "--", "--nocapture"]);
     run(test.env(ORCA, std::path::absolute(orca)?).env("ORCA_TEST_STEPS", only))
 }

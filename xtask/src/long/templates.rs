@@ -1,6 +1,7 @@
 //! Runs the test target `templates`. No registry is contacted: images from Debian's packages and from npm stand in for
 //! the official ones.
 
+use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
@@ -8,7 +9,9 @@ use std::{env, fs};
 use anyhow::{Context as _, Result};
 
 use crate::cargo::{cargo, run};
+use crate::directory::recreate_directory;
 use crate::docker;
+use crate::packages::{ensure_machine_programs, ensure_package};
 use crate::test::{ORCA, target};
 
 /// The groups of tests, each with its own images. The name of a test starts with its group.
@@ -31,9 +34,10 @@ const NODE: &str = "nodejs=24";
 
 pub fn test(root: &Path, only: Option<&str>) -> Result<()> {
     let output = std::path::absolute(root.join(target(root)))?;
-    docker::ensure_bed_programs()?;
+    ensure_machine_programs()?;
     docker::ensure_engine()?;
     docker::build_app(root)?;
+
     let orca = match env::var_os(ORCA) {
         Some(path) => std::path::absolute(path)?,
         None => {
@@ -41,6 +45,7 @@ pub fn test(root: &Path, only: Option<&str>) -> Result<()> {
             output.join("debug/orca")
         }
     };
+
     let files = output.join("images/templates");
     for group in GROUPS.into_iter().filter(|group| only.is_none_or(|only| only == *group)) {
         if group == "n8n" {
@@ -49,7 +54,7 @@ pub fn test(root: &Path, only: Option<&str>) -> Result<()> {
             build_servers(root, &files)?;
         }
         // The engine has the images now, and the directory is large.
-        docker::renew(&files)?;
+        recreate_directory(&files)?;
         run(cargo(root, &["test", "--workspace", "--test", "templates", "--", "--nocapture", group]).env(ORCA, &orca))?;
     }
     Ok(())
@@ -57,7 +62,7 @@ pub fn test(root: &Path, only: Option<&str>) -> Result<()> {
 
 fn build_servers(root: &Path, files: &Path) -> Result<()> {
     let script = root.join("tests/templates/entrypoint.sh");
-    let inputs = docker::hash_of(&script)?;
+    let inputs = docker::hash_file(&script)?;
     let images = SERVERS.map(|(name, command, volume)| {
         let changes = [
             docker::entry_point("/entrypoint.sh"),
@@ -71,10 +76,11 @@ fn build_servers(root: &Path, files: &Path) -> Result<()> {
     if images.iter().all(|(tag, changes)| docker::is_current(tag, inputs, changes)) {
         return Ok(());
     }
+
     bootstrap(files, PACKAGES)?;
     // Docker would copy the files that the packages created into each new volume.
     for directory in ["var/lib/mysql", "var/lib/postgresql", "var/www/html"] {
-        docker::renew(&files.join(directory))?;
+        recreate_directory(&files.join(directory))?;
     }
     fs::copy(&script, files.join("entrypoint.sh")).context("cannot copy entrypoint.sh")?;
     images.iter().try_for_each(|(tag, changes)| docker::import(files, tag, inputs, changes))
@@ -86,6 +92,7 @@ fn build_n8n(root: &Path, files: &Path) -> Result<()> {
     let template = fs::read_to_string(root.join("crates/config/src/generate/n8n.toml"))?;
     let version = template.lines().find_map(|line| line.strip_prefix("image = \"n8nio/n8n:")?.strip_suffix('"'));
     let package = format!("n8n@{}", version.context("the n8n template does not use the image n8nio/n8n")?);
+
     let changes = [
         r#"CMD ["n8n", "start"]"#.to_owned(),
         "ENV PATH=/opt/n8n/node_modules/.bin:/opt/node/bin:/usr/bin N8N_USER_FOLDER=/home/node".to_owned(),
@@ -97,33 +104,40 @@ fn build_n8n(root: &Path, files: &Path) -> Result<()> {
     if docker::is_current(TAG, 0, &changes) {
         return Ok(());
     }
-    docker::ensure_package("g++", "g++")?;
-    docker::ensure_package("make", "make")?;
+
+    ensure_package("g++", "g++")?;
+    ensure_package("make", "make")?;
     bootstrap(files, "ca-certificates,libstdc++6")?;
-    let (node, application) = (files.join("opt/node"), files.join("opt/n8n"));
+    let node = files.join("opt/node");
+    let application = files.join("opt/n8n");
     crate::conda::program(&node, NODE, "node")?;
 
-    docker::renew(&application)?;
+    recreate_directory(&application)?;
     fs::write(application.join("package.json"), "{}")?;
     let inherited = env::var_os("PATH").unwrap_or_default();
     let path = env::join_paths(std::iter::once(node.join("bin")).chain(env::split_paths(&inherited)))?;
-    let npm = |arguments: &[&str]| {
-        let mut npm = Command::new(node.join("bin/npm"));
-        // Native modules are compiled with the local headers, instead of being downloaded from other hosts.
-        npm.env("PATH", &path).env("npm_config_nodedir", &node).env("npm_config_build_from_source", "true");
-        // conda-forge keeps the headers of libuv outside those of Node.js. Optimizing SQLite would take minutes.
-        npm.env("CPATH", node.join("include")).env("CFLAGS", "-O0");
-        run(npm.current_dir(&application).args(arguments))
-    };
-    npm(&["install", "--ignore-scripts", "--no-audit", "--no-fund", package.as_str()])?;
-    npm(&["rebuild", "sqlite3"])?;
+
+    run_npm(&node, &path, &application, &["install", "--ignore-scripts", "--no-audit", "--no-fund", package.as_str()])?;
+    run_npm(&node, &path, &application, &["rebuild", "sqlite3"])?;
+
     docker::import(files, TAG, 0, &changes)
+}
+
+/// Runs the npm of the Node.js installation in `node`, with `path` as its `PATH`.
+fn run_npm(node: &Path, path: &OsStr, directory: &Path, arguments: &[&str]) -> Result<()> {
+    let mut npm = Command::new(node.join("bin/npm"));
+    // Native modules are compiled with the local headers, instead of being downloaded from other hosts.
+    npm.env("PATH", path).env("npm_config_nodedir", node).env("npm_config_build_from_source", "true");
+    // conda-forge keeps the headers of libuv outside those of Node.js. Optimizing SQLite would take minutes.
+    npm.env("CPATH", node.join("include")).env("CFLAGS", "-O0");
+
+    run(npm.current_dir(directory).args(arguments))
 }
 
 /// Installs a minimal Debian with these packages in a directory.
 fn bootstrap(files: &Path, packages: &str) -> Result<()> {
-    docker::ensure_package("mmdebstrap", "mmdebstrap")?;
-    docker::renew(files)?;
+    ensure_package("mmdebstrap", "mmdebstrap")?;
+    recreate_directory(files)?;
     // In a mount namespace, so that an interrupted run leaves no /dev or /proc in a directory that is deleted later.
     let mut command = Command::new("unshare");
     command.args(["--mount", "mmdebstrap", "--variant=apt", "--format=directory"]);

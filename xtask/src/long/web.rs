@@ -6,17 +6,20 @@ use std::{env, fs};
 use anyhow::{Context as _, Result};
 
 use crate::cargo::{cargo, run};
+use crate::lint;
+use crate::packages::ensure_package;
 use crate::test::{ORCA, target};
-use crate::{docker, lint};
 
 pub fn test(root: &Path) -> Result<()> {
     lint::ensure_web_tools(root)?;
-    docker::ensure_package("chromium", "chromium")?;
+    ensure_package("chromium", "chromium")?;
+
     let screenshots = root.join(target(root)).join("web-screenshots");
     if screenshots.exists() {
         fs::remove_dir_all(&screenshots).with_context(|| format!("cannot remove {}", screenshots.display()))?;
     }
     fs::create_dir_all(&screenshots).with_context(|| format!("cannot create {}", screenshots.display()))?;
+
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "web_browser"]))?;
     // One test at a time, because one of them measures the load time.
     let mut test = cargo(root, &["test", "--workspace", "--test", "web_browser", "--", "--test-threads=1"]);

@@ -35,6 +35,7 @@ impl Failures {
         {
             self.is_in_message = false;
         }
+
         if let Some(message) = self.messages.last_mut().filter(|_| self.is_in_message) {
             message.push(line.trim_end().to_owned());
             self.is_in_message = message.len() < LINES_MAX;
@@ -42,14 +43,17 @@ impl Failures {
     }
 
     fn text(&self) -> String {
-        let text = |lines: &[String]| lines.join("\n").trim_end().to_owned();
-        let mut parts: Vec<String> = self.messages.iter().map(|lines| text(lines)).collect();
+        let mut parts: Vec<String> = self.messages.iter().map(|lines| join_lines(lines)).collect();
         if self.messages.len() > 1 {
-            let heads = self.messages.iter().map(|lines| text(&lines[..lines.len().min(SUMMARY_LINES)]));
+            let heads = self.messages.iter().map(|lines| join_lines(&lines[..lines.len().min(SUMMARY_LINES)]));
             parts.push(format!("Summary:\n{}", heads.collect::<Vec<_>>().join("\n")));
         }
         parts.join("\n\n")
     }
+}
+
+fn join_lines(lines: &[String]) -> String {
+    lines.join("\n").trim_end().to_owned()
 }
 
 /// Runs the test runner and shows its output. If it fails, the error ends with the failed assertions.
@@ -58,19 +62,21 @@ pub fn run(mut runner: Command, on_line: impl Fn(&str) + Send + 'static) -> Resu
     let mut child = runner.stdout(input.try_clone()?).stderr(input).spawn().context("cannot start the test runner")?;
     // The command holds the writing end of the pipe.
     drop(runner);
+
     let failures = Arc::new(Mutex::new(Failures::default()));
-    let (reading, finished) = mpsc::channel::<()>();
-    let found = failures.clone();
+    let (reader_guard, finished) = mpsc::channel::<()>();
+    let shared_failures = failures.clone();
     thread::spawn(move || {
         for line in BufReader::new(output).split(b'\n').map_while(Result::ok) {
             let line = String::from_utf8_lossy(&line);
             // Keep reading if our own output is closed, or the runner would block.
             let _ = writeln!(io::stdout(), "{line}");
             on_line(&line);
-            found.lock().unwrap_or_else(PoisonError::into_inner).read(&line);
+            shared_failures.lock().unwrap_or_else(PoisonError::into_inner).read(&line);
         }
-        drop(reading);
+        drop(reader_guard);
     });
+
     let status = child.wait()?;
     // Either result means that no more output is worth waiting for.
     let _ = finished.recv_timeout(LAST_OUTPUT_MAX);

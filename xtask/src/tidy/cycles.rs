@@ -25,23 +25,25 @@ pub fn check(root: &Path, packages: &[Package]) -> Result<Vec<Finding>> {
     let read = |file: &Path| fs::read_to_string(root.join(file)).ok();
     let mut findings = Vec::new();
     for file in packages.iter().filter(|package| package.source.is_none()).flat_map(|package| &package.crate_roots) {
-        findings.extend(cycles(&parse::modules(file.strip_prefix(root).unwrap_or(file), &read)?));
+        findings.extend(find_cycles(&parse::modules(file.strip_prefix(root).unwrap_or(file), &read)?));
     }
     Ok(findings)
 }
 
 /// Reports the shortest cycle through each module that is not part of an earlier finding.
-fn cycles(modules: &Modules) -> Vec<Finding> {
+fn find_cycles(modules: &Modules) -> Vec<Finding> {
     let graph = graph(modules);
     let mut findings = Vec::new();
     let mut reported = BTreeSet::new();
     for module in graph.keys().map(String::as_str) {
         let Some(cycle) = shortest_cycle(&graph, module).filter(|_| !reported.contains(module)) else { continue };
+
         let mut why = format!("import cycle {}; move the shared items to a separate module", cycle.join(" -> "));
         for (from, to) in cycle.iter().zip(&cycle[1..]) {
             let (file, line) = graph[*from][*to];
             why.push_str(&format!("\n    {}:{line}: {from} uses {to}", file.display()));
         }
+
         let (file, line) = graph[module][cycle[1]];
         findings.push(Finding { file: file.to_owned(), line, why });
         reported.extend(cycle);
@@ -88,10 +90,10 @@ mod tests {
     /// The first file is the crate root.
     fn findings(files: &[(&str, &str)]) -> Result<Vec<Finding>> {
         let read = |path: &Path| files.iter().find(|(name, _)| path == *name).map(|(_, text)| (*text).to_owned());
-        Ok(cycles(&parse::modules(Path::new(files[0].0), &read)?))
+        Ok(find_cycles(&parse::modules(Path::new(files[0].0), &read)?))
     }
 
-    fn found(source: &str) -> Vec<String> {
+    fn cycle_descriptions(source: &str) -> Vec<String> {
         let findings = findings(&[("lib.rs", source)]).unwrap();
         let cycle = |why: &str| why.split(';').next().unwrap().replace("import cycle ", "");
         findings.iter().map(|finding| cycle(&finding.why)).collect()
@@ -100,9 +102,9 @@ mod tests {
     /// Whether the code in `a` uses its sibling `b`.
     fn a_uses_b(parent: &str, a: &str) -> bool {
         let b = "use super::a::A; pub struct B; pub fn run() {} pub mod inner { pub struct Inner; }";
-        let found = found(&format!("mod top {{ {parent} mod a {{ {a} }} mod b {{ {b} }} }}"));
-        assert!(found.is_empty() || found == ["top::a -> top::b -> top::a"], "{found:?}");
-        !found.is_empty()
+        let cycles = cycle_descriptions(&format!("mod top {{ {parent} mod a {{ {a} }} mod b {{ {b} }} }}"));
+        assert!(cycles.is_empty() || cycles == ["top::a -> top::b -> top::a"], "{cycles:?}");
+        !cycles.is_empty()
     }
 
     #[test]
@@ -197,7 +199,7 @@ mod tests {
     #[test]
     fn cycles_at_different_depths_are_reported_separately() {
         let source = "mod a { mod x { use super::y; } mod y { use super::x; use crate::b; } } mod b { use crate::a; }";
-        assert_eq!(found(source), ["a -> b -> a", "a::x -> a::y -> a::x"]);
+        assert_eq!(cycle_descriptions(source), ["a -> b -> a", "a::x -> a::y -> a::x"]);
     }
 
     #[test]

@@ -35,15 +35,15 @@ struct Evaluator<'a> {
 }
 
 impl Evaluator<'_> {
-    fn any(&mut self) -> Result<bool> {
-        let mut is_satisfied = self.all()?;
+    fn disjunction(&mut self) -> Result<bool> {
+        let mut is_satisfied = self.conjunction()?;
         while self.tokens.next_if_eq(&"OR").is_some() {
-            is_satisfied |= self.all()?;
+            is_satisfied |= self.conjunction()?;
         }
         Ok(is_satisfied)
     }
 
-    fn all(&mut self) -> Result<bool> {
+    fn conjunction(&mut self) -> Result<bool> {
         let mut is_satisfied = self.term()?;
         while self.tokens.next_if_eq(&"AND").is_some() {
             is_satisfied &= self.term()?;
@@ -53,7 +53,7 @@ impl Evaluator<'_> {
 
     fn term(&mut self) -> Result<bool> {
         if self.tokens.next_if_eq(&"(").is_some() {
-            let is_satisfied = self.any()?;
+            let is_satisfied = self.disjunction()?;
             ensure!(self.tokens.next() == Some(")"), "expected `)`");
             return Ok(is_satisfied);
         }
@@ -72,11 +72,12 @@ impl Evaluator<'_> {
 }
 
 pub fn check(packages: &[Package]) -> Vec<Finding> {
-    let finding = |package: &Package| {
-        let why = format!("{} {}: {:#}", package.name, package.version, verify(package).err()?);
-        Some(Finding { file: "Cargo.lock".into(), line: 0, why })
-    };
-    packages.iter().filter_map(finding).collect()
+    packages.iter().filter_map(check_package).collect()
+}
+
+fn check_package(package: &Package) -> Option<Finding> {
+    let why = format!("{} {}: {:#}", package.name, package.version, verify(package).err()?);
+    Some(Finding { file: "Cargo.lock".into(), line: 0, why })
 }
 
 fn verify(package: &Package) -> Result<()> {
@@ -96,7 +97,7 @@ fn verify(package: &Package) -> Result<()> {
 fn evaluate(expression: &str, is_allowed: &dyn Fn(&str) -> bool) -> Result<bool> {
     let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ");
     let mut evaluator = Evaluator { tokens: spaced.split_whitespace().peekable(), is_allowed };
-    let is_satisfied = evaluator.any()?;
+    let is_satisfied = evaluator.disjunction()?;
     if let Some(token) = evaluator.tokens.next() {
         bail!("unexpected `{token}`");
     }
@@ -139,14 +140,17 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_package_needs_an_allowed_licence_and_source() {
-        let package = |name: &str, licence: Option<&str>, source: &str| Package {
+    fn package(name: &str, licence: Option<&str>, source: &str) -> Package {
+        Package {
             name: name.to_owned(),
             licence: licence.map(str::to_owned),
             source: Some(source.to_owned()),
             ..Package::default()
-        };
+        }
+    }
+
+    #[test]
+    fn a_package_needs_an_allowed_licence_and_source() {
         let findings = check(&[
             package("permissive", Some("MIT"), CRATES_IO),
             package("option-ext", Some("MPL-2.0"), CRATES_IO),

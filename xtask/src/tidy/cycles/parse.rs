@@ -57,13 +57,13 @@ struct Parser<'a> {
 /// Reads the crate that has this root file. `read` returns the contents of a file, if it exists.
 pub fn modules(root: &Path, read: &dyn Fn(&Path) -> Option<String>) -> Result<Modules> {
     let mut parser = Parser { read, modules: Modules::new() };
-    parser.file(Vec::new(), root, true)?;
+    parser.read_file(Vec::new(), root, true)?;
     Ok(parser.modules)
 }
 
 impl Parser<'_> {
     /// `owns_directory` is set if the children of the module are next to its file, as they are for `lib.rs`.
-    fn file(&mut self, module: ModulePath, file: &Path, owns_directory: bool) -> Result<()> {
+    fn read_file(&mut self, module: ModulePath, file: &Path, owns_directory: bool) -> Result<()> {
         let text = (self.read)(file).with_context(|| format!("cannot read {}", file.display()))?;
         let tokens = text.parse().map_err(|error| anyhow!("cannot parse {}: {error}", file.display()))?;
         let directory = file.parent().map(Path::to_owned).unwrap_or_default();
@@ -72,16 +72,20 @@ impl Parser<'_> {
     }
 
     fn module(&mut self, scope: &Scope) -> &mut Module {
-        let empty = || Module { file: scope.file.clone(), ..Module::default() };
-        self.modules.entry(scope.module.clone()).or_insert_with(empty)
+        self.modules
+            .entry(scope.module.clone())
+            .or_insert_with(|| Module { file: scope.file.clone(), ..Module::default() })
     }
 
     fn scan(&mut self, scope: &Scope, stream: TokenStream, is_top_level: bool) -> Result<()> {
         self.module(scope);
         let tokens: Vec<TokenTree> = stream.into_iter().collect();
-        let (mut at, mut is_public, mut path_attribute) = (0, false, None);
-        while at < tokens.len() {
-            let rest = &tokens[at..];
+
+        let mut position = 0;
+        let mut is_public = false;
+        let mut path_attribute = None;
+        while position < tokens.len() {
+            let rest = &tokens[position..];
             let word = identifier(&rest[0]).unwrap_or_default();
             let mut length = 1;
             match rest {
@@ -94,35 +98,42 @@ impl Parser<'_> {
                     if is_cfg_test(attribute.stream()) {
                         (length, path_attribute) = (2 + item_length(item), None);
                     } else {
-                        path_attribute = path_in(attribute.stream()).or(path_attribute);
+                        path_attribute = parse_path_attribute(attribute.stream()).or(path_attribute);
                     }
                 }
                 [_, TokenTree::Ident(name), body, ..] if word == "mod" => {
-                    self.child(scope, &name.to_string(), body, path_attribute.take())?;
+                    self.read_child(scope, &name.to_string(), body, path_attribute.take())?;
                     length = 3;
                 }
                 // `use<'a>` is a capture list.
                 [_, next, ..] if word == "use" && !is_punct(next, '<') => {
                     length = rest.iter().position(|token| is_punct(token, ';')).unwrap_or(rest.len());
-                    use_tree(self.module(scope), Vec::new(), &rest[1..length], is_public);
+                    record_imports(self.module(scope), Vec::new(), &rest[1..length], is_public);
                 }
                 [_, TokenTree::Ident(name), ..] if is_top_level && DEFINITIONS.contains(&word.as_str()) => {
                     self.module(scope).bindings.push(Binding { name: name.to_string(), import: None, is_public });
                 }
                 [TokenTree::Ident(_), ..] => {
                     is_public |= word == "pub";
-                    length = reference(self.module(scope), &tokens[..at], rest);
+                    length = record_reference(self.module(scope), &tokens[..position], rest);
                 }
                 [TokenTree::Group(group), ..] => self.scan(scope, group.stream(), false)?,
                 _ => {}
             }
-            at += length;
-            is_public &= !ends_item(&tokens[at - 1]);
+
+            position += length;
+            is_public &= !ends_item(&tokens[position - 1]);
         }
         Ok(())
     }
 
-    fn child(&mut self, parent: &Scope, name: &str, body: &TokenTree, path_attribute: Option<String>) -> Result<()> {
+    fn read_child(
+        &mut self,
+        parent: &Scope,
+        name: &str,
+        body: &TokenTree,
+        path_attribute: Option<String>,
+    ) -> Result<()> {
         let name = name.trim_start_matches("r#");
         let module = [parent.module.as_slice(), &[name.to_owned()]].concat();
         let children = parent.children.join(name);
@@ -130,18 +141,19 @@ impl Parser<'_> {
             let scope = Scope { module, file: parent.file.clone(), path_attributes: children.clone(), children };
             return self.scan(&scope, body.stream(), true);
         }
+
         match path_attribute {
-            Some(path) => self.file(module, &parent.path_attributes.join(path), true),
+            Some(path) => self.read_file(module, &parent.path_attributes.join(path), true),
             None if (self.read)(&children.join("mod.rs")).is_some() => {
-                self.file(module, &children.join("mod.rs"), true)
+                self.read_file(module, &children.join("mod.rs"), true)
             }
-            None => self.file(module, &children.with_extension("rs"), false),
+            None => self.read_file(module, &children.with_extension("rs"), false),
         }
     }
 }
 
 /// Records the imports of a `use` tree, such as `a::{self, b::C as D, e::*}`.
-fn use_tree(module: &mut Module, mut path: Vec<String>, tree: &[TokenTree], is_public: bool) {
+fn record_imports(module: &mut Module, mut path: Vec<String>, tree: &[TokenTree], is_public: bool) {
     let Some(last) = tree.last() else { return };
     // A leading `::` selects another crate.
     if starts_with_separator(tree) {
@@ -149,13 +161,15 @@ fn use_tree(module: &mut Module, mut path: Vec<String>, tree: &[TokenTree], is_p
     }
     let mut words = tree.iter().filter_map(identifier);
     path.extend(words.by_ref().take_while(|word| word != "as"));
+
     if let TokenTree::Group(list) = last {
         let list: Vec<TokenTree> = list.stream().into_iter().collect();
         for subtree in list.split(|token| is_punct(token, ',')) {
-            use_tree(module, path.clone(), subtree, is_public);
+            record_imports(module, path.clone(), subtree, is_public);
         }
         return;
     }
+
     path.pop_if(|segment| segment == "self");
     let name = if is_punct(last, '*') { Some("*".to_owned()) } else { words.next().or_else(|| path.last().cloned()) };
     module.references.push(Reference { path: path.clone(), line: last.span().start().line });
@@ -163,12 +177,13 @@ fn use_tree(module: &mut Module, mut path: Vec<String>, tree: &[TokenTree], is_p
 }
 
 /// Records the path at the start of `tokens`, and returns its length in tokens.
-fn reference(module: &mut Module, before: &[TokenTree], tokens: &[TokenTree]) -> usize {
+fn record_reference(module: &mut Module, before: &[TokenTree], tokens: &[TokenTree]) -> usize {
     let mut length = 1;
     while starts_with_separator(&tokens[length..]) && matches!(tokens.get(length + 2), Some(TokenTree::Ident(_))) {
         length += 3;
     }
     let path: Vec<String> = tokens[..length].iter().filter_map(identifier).collect();
+
     let is_continuation = starts_with_separator(&before[before.len().saturating_sub(2)..]);
     // A single name can be an item from a glob import, but a lowercase one is usually a variable, a field or a method.
     let is_call = matches!(tokens.get(1), Some(TokenTree::Group(group)) if group.delimiter() == Delimiter::Parenthesis)
@@ -199,7 +214,7 @@ fn requires_test(condition: &[TokenTree]) -> bool {
 }
 
 /// The file name in a `path = "..."` attribute.
-fn path_in(attribute: TokenStream) -> Option<String> {
+fn parse_path_attribute(attribute: TokenStream) -> Option<String> {
     let mut tokens = attribute.into_iter();
     tokens.next().filter(|name| is_word(name, "path"))?;
     Some(tokens.nth(1)?.to_string().trim_matches('"').to_owned())
@@ -207,10 +222,14 @@ fn path_in(attribute: TokenStream) -> Option<String> {
 
 /// The length in tokens of the item, statement, field, variant or match arm at the start of `tokens`.
 fn item_length(tokens: &[TokenTree]) -> usize {
-    let (mut has_block, mut has_semicolon, mut generics_depth) = (false, false, 0_usize);
-    for (at, token) in tokens.iter().enumerate() {
+    let mut has_block = false;
+    let mut has_semicolon = false;
+    let mut generics_depth = 0_usize;
+    for (position, token) in tokens.iter().enumerate() {
         match identifier(token).as_deref() {
-            Some("fn" | "impl" | "struct" | "enum" | "trait") if at == 0 || !is_punct(&tokens[at - 1], ':') => {
+            Some("fn" | "impl" | "struct" | "enum" | "trait")
+                if position == 0 || !is_punct(&tokens[position - 1], ':') =>
+            {
                 (has_block, has_semicolon) = (true, false);
             }
             Some("const" | "static" | "let" | "type" | "use") if !has_block => has_semicolon = true,
@@ -218,10 +237,11 @@ fn item_length(tokens: &[TokenTree]) -> usize {
             _ if is_punct(token, '>') => generics_depth = generics_depth.saturating_sub(1),
             _ => {}
         }
-        let is_pattern = tokens.get(at + 1).is_some_and(|next| is_punct(next, '='));
+
+        let is_pattern = tokens.get(position + 1).is_some_and(|next| is_punct(next, '='));
         let ends_field = is_punct(token, ',') && !has_block && generics_depth == 0;
         if is_punct(token, ';') || !has_semicolon && (ends_field || ends_item(token) && !is_pattern) {
-            return at + 1;
+            return position + 1;
         }
     }
     tokens.len()

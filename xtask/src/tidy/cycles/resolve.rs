@@ -19,19 +19,19 @@ struct Resolver<'a> {
 /// The first module on a path that is neither `from` nor one of its ancestors.
 pub fn dependency(modules: &Modules, from: &[String], path: &[String]) -> Option<ModulePath> {
     let mut resolver = Resolver { modules, visited: Vec::new(), active: Vec::new() };
-    resolver.path(from, path);
+    resolver.resolve_path(from, path);
     resolver.visited.into_iter().find(|module| !from.starts_with(module))
 }
 
 impl Resolver<'_> {
-    fn path(&mut self, from: &[String], path: &[String]) -> Target {
+    fn resolve_path(&mut self, from: &[String], path: &[String]) -> Target {
         let mut module = from.to_vec();
         for segment in path {
             match segment.as_str() {
                 "crate" => module.clear(),
                 "super" => drop(module.pop()),
                 "self" => {}
-                name => match self.name(&module, name, true) {
+                name => match self.resolve_name(&module, name, true) {
                     Some(Target::Module(next)) => module = next,
                     Some(Target::Item) | None => return Target::Item,
                 },
@@ -41,30 +41,33 @@ impl Resolver<'_> {
         Target::Module(module)
     }
 
-    fn name(&mut self, module: &[String], name: &str, sees_private: bool) -> Option<Target> {
+    fn resolve_name(&mut self, module: &[String], name: &str, sees_private: bool) -> Option<Target> {
         let child = [module, &[name.to_owned()]].concat();
         if self.modules.contains_key(&child) {
             return Some(Target::Module(child));
         }
+
         let lookup = (module.to_vec(), name.to_owned());
         if self.active.contains(&lookup) {
             return None;
         }
+
         self.active.push(lookup);
-        let target = self.binding(module, name, sees_private);
+        let target = self.resolve_binding(module, name, sees_private);
         self.active.pop();
         target
     }
 
-    fn binding(&mut self, module: &[String], name: &str, sees_private: bool) -> Option<Target> {
+    fn resolve_binding(&mut self, module: &[String], name: &str, sees_private: bool) -> Option<Target> {
         let visible = self.modules.get(module)?.bindings.iter().filter(|binding| sees_private || binding.is_public);
         if let Some(binding) = visible.clone().find(|binding| binding.name == name) {
-            return Some(binding.import.as_ref().map_or(Target::Item, |path| self.path(module, path)));
+            return Some(binding.import.as_ref().map_or(Target::Item, |path| self.resolve_path(module, path)));
         }
+
         for glob in visible.filter(|binding| binding.name == "*").filter_map(|binding| binding.import.as_ref()) {
             let visited = self.visited.len();
-            if let Target::Module(source) = self.path(module, glob)
-                && let Some(target) = self.name(&source, name, module.starts_with(&source))
+            if let Target::Module(source) = self.resolve_path(module, glob)
+                && let Some(target) = self.resolve_name(&source, name, module.starts_with(&source))
             {
                 return Some(target);
             }
