@@ -12,7 +12,7 @@ use orca_model::network::path::resolve;
 use orca_model::route::RouteKey;
 use orca_model::spec::edge::{HeaderRules, RateLimit};
 
-/// The largest cluster Orca is meant for has fewer.
+/// The largest supported cluster has no more services than this.
 const SERVICES: usize = 500;
 const ROUTES_PER_SERVICE: usize = 4;
 const CLIENTS: u32 = 1 << 20;
@@ -26,6 +26,7 @@ fn routes(criterion: &mut Criterion) {
             .collect();
         let routes = Routes::new(keys.iter().map(|key| (key, ())));
         let host = format!("S{}.example.com:443", services - 1);
+
         group.bench_function(format!("of {}", keys.len()), |bencher| {
             bencher.iter(|| {
                 let host = host_name(black_box(&host)).expect("a host");
@@ -36,7 +37,7 @@ fn routes(criterion: &mut Criterion) {
     }
 }
 
-fn limiter(criterion: &mut Criterion) {
+fn rate_limit(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("rate limit");
     let quota = Quota::new(&RateLimit { requests_per_second: 100, burst: 200 });
     for clients in [1, CLIENTS] {
@@ -53,30 +54,41 @@ fn limiter(criterion: &mut Criterion) {
     }
 }
 
-fn fields(criterion: &mut Criterion) {
+fn header_processing(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("header of 20 fields");
-    let usual =
+    let common_names =
         ["host", "accept", "user-agent", "cookie", "connection", "accept-encoding", "accept-language", "referer"];
-    let names = usual.into_iter().map(str::to_owned).chain((0..12).map(|number| format!("x-field-{number}")));
-    let field = |name: String| (HeaderName::try_from(name).expect("a name"), HeaderValue::from_static("keep-alive"));
+    let names = common_names.into_iter().map(str::to_owned).chain((0..12).map(|number| format!("x-field-{number}")));
     let headers: HeaderMap = names.map(field).collect();
-    let text = |name: &str| (name.to_owned(), "value".to_owned());
+
     let rules = FieldRules::of_request(&HeaderRules {
         remove: ["x-field-3".to_owned()].into(),
-        set: [text("x-team"), text("x-field-5")].into(),
-        add: [text("x-plan")].into(),
+        set: [rule_entry("x-team"), rule_entry("x-field-5")].into(),
+        add: [rule_entry("x-plan")].into(),
     });
+
     group.bench_function("passed on", |bencher| {
         bencher.iter_batched_ref(|| headers.clone(), |headers| strip_request(headers, false), BatchSize::SmallInput);
     });
     group.bench_function("passed on by four rules", |bencher| {
-        let pass = |headers: &mut HeaderMap| {
-            strip_request(headers, false);
-            rules.apply_to_request(headers);
-        };
-        bencher.iter_batched_ref(|| headers.clone(), pass, BatchSize::SmallInput);
+        bencher.iter_batched_ref(
+            || headers.clone(),
+            |headers| {
+                strip_request(headers, false);
+                rules.apply_to_request(headers);
+            },
+            BatchSize::SmallInput,
+        );
     });
 }
 
-criterion_group!(edge, routes, limiter, fields);
+fn field(name: String) -> (HeaderName, HeaderValue) {
+    (HeaderName::try_from(name).expect("a name"), HeaderValue::from_static("keep-alive"))
+}
+
+fn rule_entry(name: &str) -> (String, String) {
+    (name.to_owned(), "value".to_owned())
+}
+
+criterion_group!(edge, routes, rate_limit, header_processing);
 criterion_main!(edge);

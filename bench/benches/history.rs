@@ -1,7 +1,7 @@
 //! The memory and CPU time of the metric history in the largest cluster: 20 nodes, 500 services, 2,000 replicas. It is
 //! the worst case: every proxy serves every service, with latencies in every bucket.
 //!
-//! `cargo bench -p orca-bench --bench history`. Goal: at most 20 MB.
+//! `cargo bench -p orca-bench --bench history`. Target: at most 20 MB.
 
 #![expect(clippy::print_stdout, reason = "it prints its results")]
 
@@ -31,7 +31,7 @@ const NODES: u64 = 20;
 const SERVICES: usize = 500;
 const REPLICAS_PER_NODE: usize = 100;
 const START: Timestamp = Timestamp(1_700_000_000_000);
-const GOAL_BYTES: usize = 20_000_000;
+const TARGET_BYTES: usize = 20_000_000;
 
 static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
 
@@ -56,9 +56,14 @@ unsafe impl GlobalAlloc for CountingAllocator {
 }
 
 fn main() {
-    let (state, sent, recent) = (cluster(), BTreeMap::new(), BTreeMap::new());
-    let (mut inventory, mut recorder) = (Inventory::new(START), MetricRecorder::default());
-    let (mut now, mut times) = (START, Vec::new());
+    let state = cluster();
+    let sent = BTreeMap::new();
+    let recent = BTreeMap::new();
+    let mut inventory = Inventory::new(START);
+    let mut recorder = MetricRecorder::default();
+    let mut now = START;
+    let mut times = Vec::new();
+
     for round in 1..=SAMPLES_MAX as u64 + 10 {
         now = MetricRecorder::next_sample(now);
         for node in (1..=NODES).map(NodeId) {
@@ -69,6 +74,7 @@ fn main() {
         recorder.record(view);
         times.push(started.elapsed());
     }
+
     let history = recorder.cluster(View { state: &state, inventory: &inventory, sent: &sent, recent: &recent, now });
     assert_eq!(history.samples.iter().flatten().filter(|sample| sample.ready == 2_000).count(), SAMPLES_MAX);
 
@@ -78,7 +84,7 @@ fn main() {
     times.sort();
     println!("| one hour of metric history, heap | {:.1} MB | ≤ 20 MB |", bytes as f64 / 1e6);
     println!("| one sample of all services, every 10 s | {:.1?} | – |", times[times.len() / 2]);
-    assert!(bytes <= GOAL_BYTES, "the history exceeds its goal");
+    assert!(bytes <= TARGET_BYTES, "the history exceeds its goal");
 }
 
 fn cluster() -> State {
@@ -89,6 +95,7 @@ fn cluster() -> State {
     let text = (0..SERVICES).map(|index| format!("[[service]]\nname = \"s{index}\"\nimage = \"app:1\"\n")).collect();
     let file = SourceFile { name: "service.toml".to_owned(), text };
     let services = project(&file, &Label::new("many").expect("it is a label")).expect("it is valid");
+
     let mut state = State::default();
     for command in nodes.chain([Command::PutServices(PutServices::replacing(services))]) {
         state.apply(state.generation.0 + 1, Entry { at: START, actor: Actor::Orca, source: None, command });
@@ -100,12 +107,15 @@ fn cluster() -> State {
 fn report(state: &State, node: NodeId, round: u64, now: Timestamp) -> Observed {
     let latency = Histogram::from_counts(vec![round; HISTOGRAM_BUCKETS]);
     let counters = Counters { requests: latency.total(), latency, ..Counters::default() };
-    let served = Arc::new(ServiceTraffic { revisions: [(Revision(1), counters)].into(), ..ServiceTraffic::default() });
-    let services = state.services.keys().map(|name| (name.clone(), Arc::clone(&served))).collect();
+    let service_traffic =
+        Arc::new(ServiceTraffic { revisions: [(Revision(1), counters)].into(), ..ServiceTraffic::default() });
+    let services = state.services.keys().map(|name| (name.clone(), Arc::clone(&service_traffic))).collect();
+
     let placed = state.services.keys().cycle().zip(0_u64..).skip(node.0 as usize * REPLICAS_PER_NODE);
     let replicas = placed.take(REPLICAS_PER_NODE).map(|(name, id)| {
         (ReplicaId(id), Arc::new(ReplicaReport::bare(name.clone(), Revision(1), Phase::Ready, START)))
     });
+
     let traffic = Traffic { at: now, started: START, services, ..Traffic::default() };
     Observed { at: now, replicas: replicas.collect(), traffic, ..Observed::default() }
 }

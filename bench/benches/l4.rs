@@ -37,7 +37,8 @@ fn limits(criterion: &mut Criterion) {
     group.throughput(Throughput::Elements(1));
     for sources in [1, 1 << 20] {
         let cells = Sketch(RefCell::new(vec![0; (CELLS * ROWS) as usize]));
-        let (mut number, gap) = (0_u64, gcra::gap(Some(1_000)));
+        let mut number = 0_u64;
+        let gap = gcra::gap(Some(1_000));
         group.bench_function(format!("of {sources} sources"), |bencher| {
             bencher.iter(|| {
                 number += 1;

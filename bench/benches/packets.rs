@@ -26,15 +26,15 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../dataplane/src/l4/kernel.o");
-/// Runs in one measurement; a relayed packet loses a hop in each.
+/// The number of program runs in one measurement. Each run decrements the TTL of a relayed packet.
 const REPEAT: u32 = 250;
 const ROUNDS: usize = 300;
 const WARM_UPS: u32 = 4;
 const CHANGES: usize = 40;
 const SERVICES: u16 = 500;
-/// The external device, and its hardware address.
+/// The index of the external device, and its MAC address.
 const DEVICE: u32 = 9;
-const HARDWARE: [u8; 6] = [2, 0, 0, 0, 0, 9];
+const MAC_ADDRESS: [u8; 6] = [2, 0, 0, 0, 0, 9];
 /// For IPv4 and IPv6: the client, this node, its container, and another node.
 const ADDRESSES: [[&str; 4]; 2] = [
     ["198.51.100.7", "192.0.2.1", "10.9.0.2", "192.0.2.8"],
@@ -59,11 +59,12 @@ fn main() -> Result<()> {
     create_network().map_err(|error| format!("cannot create a network namespace, which requires root: {error}"))?;
     let criterion = Criterion::default().warm_up_time(Duration::from_millis(300));
     let mut criterion = criterion.measurement_time(Duration::from_secs(1)).configure_from_args();
+
     let pins = PathBuf::from(format!("/sys/fs/bpf/orca-bench-{}", std::process::id()));
     for measure in [measure_packets, measure_changes] {
-        let measured = measure(&mut criterion, &pins);
+        let result = measure(&mut criterion, &pins);
         Kernel::remove(&pins)?;
-        measured?;
+        result?;
     }
     criterion.final_summary();
     Ok(())
@@ -106,12 +107,14 @@ fn create_network() -> Result<()> {
     for file in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
         fs::write(format!("/proc/sys/net/{file}"), "1")?;
     }
-    let hardware = HARDWARE.map(|byte| format!("{byte:02x}")).join(":");
+
+    let hardware = MAC_ADDRESS.map(|byte| format!("{byte:02x}")).join(":");
     ip(format!("link add name eth0 index {DEVICE} address {hardware} type veth peer name peer0"))?;
     ip("link add name container0 type veth peer name peer1".to_owned())?;
     for device in ["eth0", "peer0", "container0", "peer1"] {
         ip(format!("link set {device} up"))?;
     }
+
     for ([client, node, container, other], (family, rest)) in ADDRESSES.into_iter().zip([(4, "24"), (6, "64 nodad")]) {
         ip(format!("addr add dev eth0 {node}/{rest}"))?;
         ip(format!("-{family} route add default dev eth0"))?;
@@ -127,6 +130,7 @@ fn measure_packets(criterion: &mut Criterion, pins: &Path) -> Result<()> {
     let mut programs = load(pins, &addresses)?;
     let [client, node, ..] = addresses[0];
     let unrelated = tcp((client, CLIENT_PORT), (node, 80), ACK);
+
     let mut cases = Vec::new();
     let mut add = |program, name: &str, packet: &[u8], is_forwarded| {
         cases.push(Case { program, name: name.to_owned(), packet: packet.to_vec(), is_forwarded });
@@ -135,6 +139,7 @@ fn measure_packets(criterion: &mut Criterion, pins: &Path) -> Result<()> {
         add(program, "baseline", &unrelated, false);
         add(program, "baseline again (A/A control)", &unrelated, false);
     }
+
     for [client, node, _, other] in addresses {
         // The route to this node's own address is local, so the relayed packet is addressed to the other node from the start
         // and takes the path of a response, which needs no exposed address.
@@ -146,9 +151,10 @@ fn measure_packets(criterion: &mut Criterion, pins: &Path) -> Result<()> {
             source_port: RELAYED_PORT.to_be().into(),
             port: Port::new(relay_port, Protocol::Tcp, family),
         };
-        let relay = Relay { ends, device: DEVICE, flags: Relay::ANSWERED, ..Relay::default() };
+        let relay = Relay { ends, device: DEVICE, flags: Relay::REPLIED, ..Relay::default() };
         HashMap::try_from(programs.map_mut("RELAYED").ok_or("no such map")?)?.insert(Raw(ends), Raw(relay), 0)?;
-        // Each with whether XDP and tc forward it.
+
+        // The last element is whether the XDP program and the tc program must forward the packet.
         for (name, packet, verdicts) in [
             ("another port", tcp((client, CLIENT_PORT), (node, 80), ACK), [false, false]),
             ("inbound data", tcp((client, CLIENT_PORT), (node, LOCAL_PORT), ACK), [false, true]),
@@ -162,7 +168,9 @@ fn measure_packets(criterion: &mut Criterion, pins: &Path) -> Result<()> {
         let reply = tcp((node, LOCAL_PORT), (client, CLIENT_PORT), ACK);
         add("leave", &format!("IPv{} reply", family.version()), &reply, true);
     }
+
     print_overheads(&mut programs, &cases)?;
+
     let mut group = criterion.benchmark_group("packets");
     group.throughput(Throughput::Elements(REPEAT.into()));
     for case in &cases {
@@ -211,10 +219,11 @@ fn print_overheads(programs: &mut Ebpf, cases: &[Case]) -> Result<()> {
         }
     }
     times.iter_mut().for_each(|times| times.sort_unstable());
+
     println!("ns over an empty program, best and median of {ROUNDS} rounds:");
-    for (case, own) in cases.iter().zip(&times) {
-        let empty = &times[cases.iter().position(|other| other.is_xdp() == case.is_xdp()).ok_or("no baseline")?];
-        let [best, median] = [0, ROUNDS / 2].map(|rank| own[rank] - empty[rank]);
+    for (case, case_times) in cases.iter().zip(&times) {
+        let baseline = &times[cases.iter().position(|other| other.is_xdp() == case.is_xdp()).ok_or("no baseline")?];
+        let [best, median] = [0, ROUNDS / 2].map(|rank| case_times[rank] - baseline[rank]);
         println!("{best:5} {median:5}  {}/{}", case.program, case.name);
     }
     Ok(())
@@ -231,25 +240,22 @@ fn measure_changes(criterion: &mut Criterion, pins: &Path) -> Result<()> {
         let address = SocketAddr::new(address, 8080);
         containers.push(Backend { id: number.into(), address, weight: 1, draining: false });
     }
+
     let second = containers.pop().ok_or("there are no containers")?;
     let mut ports: Vec<_> =
         containers.into_iter().zip(2000..).map(|(backend, port)| exposed(port, vec![backend], Vec::new())).collect();
     ports[0].backends.push(second);
+
     let config =
         Config { pins: pins.to_owned(), devices: vec!["eth0".to_owned()], addresses: Vec::new(), xdp: XdpMode::Off };
-    let (mut kernel, nodes) = (Kernel::open(&config)?, BTreeSet::new());
-    if let Some(unreached) = kernel.apply(&ports, &nodes)?.pop() {
-        return Err(unreached.why.into());
+    let mut kernel = Kernel::open(&config)?;
+    let nodes = BTreeSet::new();
+    if let Some(failure) = kernel.apply(&ports, &nodes)?.pop() {
+        return Err(failure.why.into());
     }
     println!("maps and programs at {SERVICES} services: {:.1} MiB", kernel_memory()? as f64 / f64::from(1_u32 << 20));
 
-    let mut change = || {
-        settle(&mut kernel).expect("the maps exist");
-        ports[0].backends[1].draining ^= true;
-        let start = Instant::now();
-        kernel.apply(&ports, &nodes).expect("it was applied before");
-        start.elapsed()
-    };
+    let mut change = || time_change(&mut kernel, &mut ports, &nodes);
     let mut times: Vec<_> = (0..CHANGES).map(|_| change()).collect();
     times.sort_unstable();
     println!("one changed service: best {:.1?}, median {:.1?} of {CHANGES}", times[0], times[CHANGES / 2]);
@@ -261,6 +267,16 @@ fn measure_changes(criterion: &mut Criterion, pins: &Path) -> Result<()> {
     });
     group.finish();
     Ok(())
+}
+
+/// Drains or restores the second container of the first port, and returns the time to apply that change.
+fn time_change(kernel: &mut Kernel, ports: &mut [Exposed], nodes: &BTreeSet<IpAddr>) -> Duration {
+    settle(kernel).expect("the maps exist");
+    ports[0].backends[1].draining ^= true;
+
+    let start = Instant::now();
+    kernel.apply(ports, nodes).expect("it was applied before");
+    start.elapsed()
 }
 
 /// The bytes that the kernel accounts to the maps and programs that this process has open. Before Linux 6.4 that is only an
@@ -279,20 +295,22 @@ fn kernel_memory() -> Result<u64> {
 
 /// A second copy of the programs, which shares the loader's maps.
 fn load(pins: &Path, addresses: &[[IpAddr; 4]; 2]) -> Result<Ebpf> {
-    let [_, own, containers, others] = [0, 1, 2, 3].map(|column| addresses.map(|row| row[column]));
-    let config =
-        Config { pins: pins.to_owned(), devices: vec!["eth0".to_owned()], addresses: own.into(), xdp: XdpMode::Off };
-    let backends = |port| {
-        containers.map(|address| Backend { id: 1, address: SocketAddr::new(address, port), weight: 1, draining: false })
+    let [_, own_addresses, containers, others] = [0, 1, 2, 3].map(|column| addresses.map(|row| row[column]));
+    let config = Config {
+        pins: pins.to_owned(),
+        devices: vec!["eth0".to_owned()],
+        addresses: own_addresses.into(),
+        xdp: XdpMode::Off,
     };
     let ports = [
-        exposed(LOCAL_PORT, backends(INNER_PORT).into(), Vec::new()),
-        exposed(INNER_PORT, backends(LOCAL_PORT).into(), Vec::new()),
+        exposed(LOCAL_PORT, backends(containers, INNER_PORT), Vec::new()),
+        exposed(INNER_PORT, backends(containers, LOCAL_PORT), Vec::new()),
         exposed(RELAYED_PORT, Vec::new(), others.map(|address| Node { id: 2, address, weight: 1 }).into()),
     ];
+
     let mut kernel = Kernel::open(&config)?;
-    if let Some(unreached) = kernel.apply(&ports, &BTreeSet::from(others))?.pop() {
-        return Err(unreached.why.into());
+    if let Some(failure) = kernel.apply(&ports, &BTreeSet::from(others))?.pop() {
+        return Err(failure.why.into());
     }
     settle(&mut kernel)?;
 
@@ -303,6 +321,7 @@ fn load(pins: &Path, addresses: &[[IpAddr; 4]; 2]) -> Result<Ebpf> {
         loader.map_pin_path(name, directory.join(name));
     }
     let mut programs = loader.load(OBJECT)?;
+
     for (_, program) in programs.programs_mut() {
         match program {
             Program::Xdp(program) => program.load()?,
@@ -312,6 +331,12 @@ fn load(pins: &Path, addresses: &[[IpAddr; 4]; 2]) -> Result<Ebpf> {
     }
     reverse_inner_port(&mut programs)?;
     Ok(programs)
+}
+
+fn backends(containers: [IpAddr; 2], port: u16) -> Vec<Backend> {
+    containers
+        .map(|address| Backend { id: 1, address: SocketAddr::new(address, port), weight: 1, draining: false })
+        .into()
 }
 
 /// Exchanges the node's and the container's address for [`INNER_PORT`], so that it undoes the translation of [`LOCAL_PORT`].
@@ -327,6 +352,7 @@ fn reverse_inner_port(programs: &mut Ebpf) -> Result<()> {
             reversed.push(backend);
         }
     }
+
     for orca_ebpf::Backend { endpoint, front, .. } in reversed {
         let mut fronts = HashMap::try_from(programs.map_mut("FRONTS").ok_or("no such map")?)?;
         fronts.insert(Raw(endpoint), Raw(Usual { front, has_others: 0 }), 0)?;
@@ -343,20 +369,20 @@ fn run(program: &mut Program, packet: &[u8]) -> Result<(Duration, bool)> {
     // `struct xdp_md` with the end of the packet and the device, and `struct __sk_buff` up to the device.
     let xdp = [0, packet.len() as u32, 0, DEVICE, 0, 0].map(u32::to_ne_bytes).concat();
     let tc = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, DEVICE].map(u32::to_ne_bytes).concat();
-    let options = |context| TestRunOptions {
-        data_in: Some(packet),
-        ctx_in: Some(context),
-        repeat: REPEAT,
-        ..TestRunOptions::new()
-    };
+
+    // The verdicts are the return values for a packet that is passed to the host, and for one that is forwarded.
     let (result, verdicts) = match program {
-        Program::Xdp(program) => (program.test_run(options(xdp.as_slice()))?, [2, 3]),
-        Program::SchedClassifier(program) => (program.test_run(options(tc.as_slice()))?, [u32::MAX, 7]),
+        Program::Xdp(program) => (program.test_run(test_options(packet, &xdp))?, [2, 3]),
+        Program::SchedClassifier(program) => (program.test_run(test_options(packet, &tc))?, [u32::MAX, 7]),
         _ => return Err("neither an XDP nor a tc program".into()),
     };
     let verdict = verdicts.iter().position(|verdict| *verdict == result.return_value).ok_or("it was dropped")?;
     // The kernel reports the mean of the runs.
     Ok((result.duration * REPEAT, verdict == 1))
+}
+
+fn test_options<'a>(packet: &'a [u8], context: &'a [u8]) -> TestRunOptions<'a> {
+    TestRunOptions { data_in: Some(packet), ctx_in: Some(context), repeat: REPEAT, ..TestRunOptions::new() }
 }
 
 /// A frame with 10 bytes of payload. The programs update checksums without verifying them, so they are left at 0.
@@ -367,11 +393,14 @@ fn tcp(from: (IpAddr, u16), to: (IpAddr, u16), flags: u8) -> Vec<u8> {
         IpAddr::V4(_) => vec![8, 0, 0x45, 0, 0, 20 + length, 0, 0, 0x40, 0, 255, 6, 0, 0],
         IpAddr::V6(_) => vec![0x86, 0xdd, 0x60, 0, 0, 0, 0, length, 6, 255],
     };
-    let octets = |address| match address {
+    [&MAC_ADDRESS[..], &[0; 6], &header, &octets(from.0), &octets(to.0), &segment].concat()
+}
+
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),
-    };
-    [&HARDWARE[..], &[0; 6], &header, &octets(from.0), &octets(to.0), &segment].concat()
+    }
 }
 
 fn address(address: IpAddr) -> Address {
@@ -379,5 +408,9 @@ fn address(address: IpAddr) -> Address {
         IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
         IpAddr::V6(address) => address.octets(),
     };
-    Address([0, 4, 8, 12].map(|at| u32::from_ne_bytes([octets[at], octets[at + 1], octets[at + 2], octets[at + 3]])))
+    Address(
+        [0, 4, 8, 12].map(|offset| {
+            u32::from_ne_bytes([octets[offset], octets[offset + 1], octets[offset + 2], octets[offset + 3]])
+        }),
+    )
 }

@@ -43,24 +43,29 @@ struct World {
     now: Timestamp,
     leader: Leader,
     desired_states: BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
-    said: BTreeMap<NodeId, Observed>,
+    last_reports: BTreeMap<NodeId, Observed>,
 }
 
 impl World {
-    /// All services serve, and nothing is left to do.
+    /// Returns a cluster in which all services are ready and the leader has no more work.
     fn new() -> World {
         let state = State::default();
         let leader = Leader::new(1, Arc::new(state.clone()), START, explain_failure);
-        let (index, now, desired_states, said) = (0, START, BTreeMap::new(), BTreeMap::new());
-        let mut world = World { state, index, now, leader, desired_states, said };
+        let index = 0;
+        let now = START;
+        let desired_states = BTreeMap::new();
+        let last_reports = BTreeMap::new();
+        let mut world = World { state, index, now, leader, desired_states, last_reports };
+
         for node in 1..=NODES {
             let sealing_key = SealingPublicKey(Opaque(Vec::new()));
             let address = format!("10.0.0.{node}:6880");
             world.apply(Command::Admit(NewNode::server(format!("n{node}"), address, sealing_key)));
         }
         for number in 0..PROJECTS {
-            world.apply(Command::PutServices(put(number, REPLICAS)));
+            world.apply(Command::PutServices(put_services(number, REPLICAS)));
         }
+
         let expected = PROJECTS * SERVICES_PER_PROJECT;
         while world.state.services.values().filter(|deployed| deployed.rollout.is_none()).count() < expected {
             world.step();
@@ -86,8 +91,9 @@ impl World {
             let report = self.report(node);
             self.leader.handle_report(node, report, self.now);
         }
-        while let Some(order) = self.leader.poll_order() {
-            match order {
+
+        while let Some(action) = self.leader.poll_order() {
+            match action {
                 LeaderAction::Propose(command) => {
                     self.apply(command);
                     self.leader.handle_state(Arc::new(self.state.clone()), self.now);
@@ -108,8 +114,9 @@ impl World {
             containers: Engine::Ready { version: "28".to_owned() },
             ..HostFacts::default()
         };
-        let here = self.state.placements.iter().filter(|(_, placement)| placement.node == node);
-        let replicas = here.map(|(id, placement)| (*id, Arc::new(ready(*id, placement)))).collect();
+
+        let placements = self.state.placements.iter().filter(|(_, placement)| placement.node == node);
+        let replicas = placements.map(|(id, placement)| (*id, Arc::new(ready_report(*id, placement)))).collect();
         let traffic = Traffic { at: self.now, started: START, ..Traffic::default() };
         let acknowledged = self.desired_states.get(&node).copied().unwrap_or_default();
         let mut observed = Observed {
@@ -121,15 +128,16 @@ impl World {
             facts,
             volumes: Default::default(),
         };
-        if let Some(before) = self.said.get(&node) {
-            observed.share(before);
+
+        if let Some(previous) = self.last_reports.get(&node) {
+            observed.share(previous);
         }
-        self.said.insert(node, observed.clone());
+        self.last_reports.insert(node, observed.clone());
         observed
     }
 }
 
-fn ready(id: ReplicaId, placement: &Placement) -> ReplicaReport {
+fn ready_report(id: ReplicaId, placement: &Placement) -> ReplicaReport {
     ReplicaReport {
         service: placement.service.clone(),
         revision: placement.revision,
@@ -151,58 +159,65 @@ fn ready(id: ReplicaId, placement: &Placement) -> ReplicaReport {
     }
 }
 
-fn put(number: usize, replicas: u32) -> PutServices {
-    let service = |index: usize| {
-        format!(
-            "[[service]]\nname = \"s{index}\"\nimage = \"app:1\"\nport = 8080\nreplicas = {replicas}\n\
-             domain = \"s{index}.p{number}.test\"\nroutes = [\"/*\"]\n[service.resources]\nmemory = \"256Mi\"\n\
-             [service.deploy]\nmax_surge = 4\n"
-        )
-    };
+fn put_services(number: usize, replicas: u32) -> PutServices {
     let name = Label::new(&format!("p{number}")).expect("a label");
-    let text = (0..SERVICES_PER_PROJECT).map(service).collect();
-    let read = project(&SourceFile { name: "service.toml".to_owned(), text }, &name).expect("it is valid");
-    PutServices::replacing(read)
+    let text = (0..SERVICES_PER_PROJECT).map(|index| service_toml(number, index, replicas)).collect();
+    let services = project(&SourceFile { name: "service.toml".to_owned(), text }, &name).expect("it is valid");
+    PutServices::replacing(services)
+}
+
+/// The service with this index in the project with this number.
+fn service_toml(number: usize, index: usize, replicas: u32) -> String {
+    format!(
+        "[[service]]\nname = \"s{index}\"\nimage = \"app:1\"\nport = 8080\nreplicas = {replicas}\n\
+         domain = \"s{index}.p{number}.test\"\nroutes = [\"/*\"]\n[service.resources]\nmemory = \"256Mi\"\n\
+         [service.deploy]\nmax_surge = 4\n"
+    )
+}
+
+/// Calls `work` with the leader's view of a state.
+fn with_view(world: &World, state: &State, work: &mut dyn FnMut(View<'_>)) {
+    let inventory = world.leader.inventory();
+    let sent = world.leader.sent();
+    work(View { state, inventory, sent, recent: &BTreeMap::new(), now: world.now });
 }
 
 fn planning(criterion: &mut Criterion) {
     let world = World::new();
     let mut group = criterion.benchmark_group("20 nodes, 500 services, 2000 replicas");
     group.sample_size(20);
-    let recent = BTreeMap::new();
-    let look = |world: &World, state: &State, work: &mut dyn FnMut(View<'_>)| {
-        let (inventory, sent) = (world.leader.inventory(), world.leader.sent());
-        work(View { state, inventory, sent, recent: &recent, now: world.now });
-    };
-    look(&world, &world.state, &mut |view| {
+
+    with_view(&world, &world.state, &mut |view| {
         let tables = route::tables(view);
         group.bench_function("plan, nothing to do", |bencher| {
             bencher.iter(|| plan(black_box(view), &tables, explain_failure, Duration::ZERO))
         });
         group.bench_function("routing tables", |bencher| bencher.iter(|| route::tables(black_box(view))));
     });
-    // Every replica of a node goes elsewhere.
+
+    // Every replica of the drained node must move to another node.
     let mut drained = world.state.clone();
     let command = Command::SetNodeDuty { node: NodeId(7), duty: Availability::Drain };
     drained.apply(world.index + 1, Entry { at: world.now, actor: Actor::Orca, source: None, command });
-    look(&world, &drained, &mut |view| {
+    with_view(&world, &drained, &mut |view| {
         let tables = route::tables(view);
         group.bench_function("plan, a node is drained", |bencher| {
             bencher.iter(|| plan(black_box(view), &tables, explain_failure, Duration::ZERO))
         });
     });
+
     // The leader's total work in an idle second, and in one in which a replica changes phase.
     let world = RefCell::new(world);
     for (name, phase) in [("a second at rest", Phase::Ready), ("a second with news", Phase::Unready)] {
-        let mut flip = false;
+        let mut changes_phase = false;
         group.bench_function(name, |bencher| {
             bencher.iter_batched(
                 || {
                     let mut world = world.borrow_mut();
                     world.now = world.now + Duration::from_secs(1);
-                    flip = !flip;
+                    changes_phase = !changes_phase;
                     let mut reports: Vec<_> = (1..=NODES).map(|id| (NodeId(id), world.report(NodeId(id)))).collect();
-                    let mut replicas = reports[0].1.replicas.values_mut().take(usize::from(flip));
+                    let mut replicas = reports[0].1.replicas.values_mut().take(usize::from(changes_phase));
                     if let Some(replica) = replicas.next() {
                         *replica = Arc::new(ReplicaReport { phase, ..(**replica).clone() });
                     }
@@ -213,8 +228,8 @@ fn planning(criterion: &mut Criterion) {
                     for (node, report) in reports {
                         leader.handle_report(node, report, now);
                     }
-                    while let Some(order) = leader.poll_order() {
-                        black_box(order);
+                    while let Some(action) = leader.poll_order() {
+                        black_box(action);
                     }
                 },
                 BatchSize::PerIteration,
@@ -224,14 +239,18 @@ fn planning(criterion: &mut Criterion) {
     group.finish();
 }
 
+/// Cycles through the names of all services.
+fn service_name(number: u64) -> ServiceName {
+    let project = number as usize % PROJECTS;
+    let service = number as usize / PROJECTS % SERVICES_PER_PROJECT;
+    format!("p{project}/s{service}").parse().expect("a name")
+}
+
 fn applying(criterion: &mut Criterion) {
     let world = World::new();
     let mut group = criterion.benchmark_group("apply");
     group.throughput(Throughput::Elements(1));
-    let service = |number: u64| -> ServiceName {
-        let (project, service) = (number as usize % PROJECTS, number as usize / PROJECTS % SERVICES_PER_PROJECT);
-        format!("p{project}/s{service}").parse().expect("a name")
-    };
+
     let mut measure = |name: &str, actor: Actor, command: &dyn Fn(&State, u64) -> Command| {
         let mut state = Arc::new(State { version: ClusterVersion::NEWEST, ..world.state.clone() });
         let mut index = world.index;
@@ -248,18 +267,20 @@ fn applying(criterion: &mut Criterion) {
             });
         });
     };
-    let adopt = |state: &State, steps| Command::Adopt { parent: state.generation, steps, announcements: Vec::new() };
+
     let user = Actor::Token { id: "1".to_owned(), name: "admin".to_owned() };
     measure("scale a service", user, &|state, index| {
-        let service = service(index);
+        let service = service_name(index);
         Command::Scale { replicas: state.services[&service].spec().replicas % 7 + 1, service }
     });
+
     measure("note a replica's image", Actor::Orca, &|state, index| {
         adopt(
             state,
-            vec![Step::Pin { service: service(index), revision: Revision(1), digest: format!("sha256:{index}") }],
+            vec![Step::Pin { service: service_name(index), revision: Revision(1), digest: format!("sha256:{index}") }],
         )
     });
+
     measure("replace a replica", Actor::Orca, &|state, _| {
         let (replica, old) = state.placements.iter().next().expect("there are 2,000");
         adopt(
@@ -268,6 +289,10 @@ fn applying(criterion: &mut Criterion) {
         )
     });
     group.finish();
+}
+
+fn adopt(state: &State, steps: Vec<Step>) -> Command {
+    Command::Adopt { parent: state.generation, steps, announcements: Vec::new() }
 }
 
 criterion_group!(benches, planning, applying);

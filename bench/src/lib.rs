@@ -14,7 +14,7 @@ pub type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 /// The timeout for any operation; a longer one is not worth measuring.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The polling interval, which is also the resolution of measurements that poll.
-const LOOK_EVERY: Duration = Duration::from_micros(500);
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// A server that is stopped when dropped. The caller must remove its Docker resources.
 #[derive(Debug)]
@@ -30,15 +30,18 @@ impl Server {
     pub fn start(orca: PathBuf, name: &str) -> Result<Server> {
         let directory = std::env::temp_dir().join(format!("orca-{name}"));
         fs::create_dir_all(&directory)?;
-        let (proxy, control) = (free_address()?, free_address()?);
+
+        let proxy = free_address()?;
+        let control = free_address()?;
         let log = File::create(directory.join("log"))?;
         let mut command = Command::new(&orca);
         command.arg("server").arg("--data-dir").arg(directory.join("data"));
         command.args(["--http", &proxy.to_string(), "--listen", &control.to_string()]);
         command.env("HOME", &directory).env("ORCA_CONTEXT", directory.join("contexts.toml"));
         let process = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?;
+
         let server = Server { orca, directory, proxy, process };
-        until("the server", || server.orca(&["status"]).is_ok())?;
+        wait_until("the server", || server.orca(&["status"]).is_ok())?;
         Ok(server)
     }
 
@@ -50,8 +53,10 @@ impl Server {
         if output.status.success() {
             return Ok(());
         }
-        let (said, complained) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        Err(format!("orca {}: {}\n{said}{complained}", arguments.join(" "), output.status).into())
+
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        Err(format!("orca {}: {}\n{stdout}{stderr}", arguments.join(" "), output.status).into())
     }
 
     pub fn write(&self, name: &str, bytes: &[u8]) -> Result<PathBuf> {
@@ -70,7 +75,7 @@ impl Drop for Server {
 }
 
 /// `examples/hello`'s component.
-pub fn hello() -> io::Result<Vec<u8>> {
+pub fn hello_module() -> io::Result<Vec<u8>> {
     fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/hello/hello.wasm"))
 }
 
@@ -85,16 +90,22 @@ pub struct Memory {
 impl Memory {
     pub fn of(process: u32) -> Result<Memory> {
         let text = fs::read_to_string(format!("/proc/{process}/smaps_rollup"))?;
-        let field = |name: &str| -> Result<u64> {
-            let line = text.lines().find(|line| line.starts_with(name)).ok_or("a field of smaps_rollup is missing")?;
-            Ok(line.split_whitespace().nth(1).ok_or("a field without a value")?.parse::<u64>()? * 1024)
-        };
-        Ok(Memory { resident: field("Rss:")?, proportional: field("Pss:")?, anonymous: field("Anonymous:")? })
+        Ok(Memory {
+            resident: smaps_field(&text, "Rss:")?,
+            proportional: smaps_field(&text, "Pss:")?,
+            anonymous: smaps_field(&text, "Anonymous:")?,
+        })
     }
 }
 
+/// The value of a field of `smaps_rollup`, in bytes.
+fn smaps_field(text: &str, name: &str) -> Result<u64> {
+    let line = text.lines().find(|line| line.starts_with(name)).ok_or("a field of smaps_rollup is missing")?;
+    Ok(line.split_whitespace().nth(1).ok_or("a field without a value")?.parse::<u64>()? * 1024)
+}
+
 /// The same component with an extra custom section, so that its digest differs.
-pub fn distinct(module: &[u8], run: usize) -> Vec<u8> {
+pub fn with_unique_digest(module: &[u8], run: usize) -> Vec<u8> {
     let content = format!("{}-{run}", std::process::id());
     let name = b"run";
     let mut bytes = module.to_vec();
@@ -110,13 +121,13 @@ pub fn free_address() -> io::Result<SocketAddr> {
 }
 
 /// Waits until a condition holds.
-pub fn until(what: &str, mut is_so: impl FnMut() -> bool) -> Result<()> {
+pub fn wait_until(label: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    while !is_so() {
+    while !condition() {
         if Instant::now() > deadline {
-            return Err(format!("{what} did not answer within {WAIT_TIMEOUT:?}").into());
+            return Err(format!("{label} did not answer within {WAIT_TIMEOUT:?}").into());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
@@ -141,20 +152,21 @@ impl Client {
     pub fn get(&mut self, path: &str) -> io::Result<u16> {
         let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host);
         self.stream.write_all(request.as_bytes())?;
-        let mut answer = Vec::new();
-        let mut piece = [0; 4096];
+
+        let mut response = Vec::new();
+        let mut buffer = [0; 4096];
         loop {
-            let read = self.stream.read(&mut piece)?;
-            answer.extend_from_slice(&piece[..read]);
-            let text = String::from_utf8_lossy(&answer);
+            let read = self.stream.read(&mut buffer)?;
+            response.extend_from_slice(&buffer[..read]);
+            let text = String::from_utf8_lossy(&response);
             if let Some((head, body)) = text.split_once("\r\n\r\n") {
                 let head = head.to_ascii_lowercase();
                 let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-                let is_whole = match length {
+                let is_complete = match length {
                     Some(length) => body.len() >= length,
                     None => body.ends_with("0\r\n\r\n"),
                 };
-                if is_whole {
+                if is_complete {
                     return head.get(9..12).and_then(|code| code.parse().ok()).ok_or(io::ErrorKind::InvalidData.into());
                 }
             }

@@ -1,27 +1,27 @@
-//! What happens to a packet. On the devices that clients come by, as early as possible: [`answer`], [`guard`] and
-//! [`pass_on`]; behind them [`enter`]. On the host's end of each container's cable: [`leave`].
+//! The forwarding decisions for a packet. On external devices, [`route_reply`], [`guard`] and [`relay_to_node`] run as
+//! early as possible, followed by [`enter`]. On the host's end of each container's veth pair, [`leave`] runs.
 //!
-//! Whatever they do not know goes its usual way through the host: packets that are only routed through the node, ports
-//! that are not exposed, ports without a container, and connections that the host itself has taken.
+//! All other traffic takes its normal path through the host: packets that are only routed through the node, ports that
+//! are not exposed, ports without a container, and connections that the host itself has accepted.
 //!
-//! A node passes on only what comes from outside the cluster, so no packet goes round in circles. The limits of the one that
-//! gets it do not count it: those were asked where the client arrived.
+//! A node relays only traffic from outside the cluster, so packets cannot loop. The receiving node does not apply its
+//! rate limits to relayed packets, because the node at which the client arrived has already done so.
 
 use crate::gcra::{self, Cells};
 use crate::hash;
 use crate::maglev::{Index, SLOTS, Slot};
 pub use crate::packet::Packet;
-use crate::relay::{self, List, Relays};
+use crate::relay::{self, RelayTable, Relays};
 use crate::spread;
 use crate::{
-    Address, Allowed, Backend, Endpoint, Flow, Front, Inner, Place, Port, Reason, Relay, Service, UdpFlow, Usual,
+    Address, AddressScope, Allowed, Backend, Endpoint, Flow, Front, Inner, Port, Reason, Relay, Service, UdpFlow, Usual,
 };
 
-/// The tables, and what else must be asked of the kernel.
+/// The maps, and the other information that the decisions need from the kernel.
 pub trait Tables: Cells + Relays {
     fn is_exposed(&self, port: &Port) -> bool;
     fn service(&self, port: &Port) -> Option<&Service>;
-    fn place(&self, address: &Address) -> Place;
+    fn scope(&self, address: &Address) -> AddressScope;
     fn is_allowed(&self, key: &Allowed) -> bool;
     fn slot(&self, ring: u32, slot: u32) -> Slot;
     fn backend(&self, index: Index) -> Option<&Backend>;
@@ -31,17 +31,17 @@ pub trait Tables: Cells + Relays {
     fn share(&self, service: &Service, slot: u32) -> Index;
     fn udp_flow(&self, flow: &Flow) -> Option<&UdpFlow>;
     fn set_udp_flow(&self, flow: &Flow, entry: &UdpFlow);
-    /// Who has a connection of a moving slot, if it is remembered.
+    /// The backend of a connection in a moving slot, if the connection is tracked.
     fn tracked(&self, flow: &Flow) -> Option<Index>;
     fn track(&self, flow: &Flow, backend: Index);
-    /// What a client sees in place of a container, if it is not what most see.
-    fn other_front(&self, flow: &Inner) -> Option<&Front>;
-    fn set_other_front(&self, flow: &Inner, front: &Front);
-    fn remove_other_front(&self, flow: &Inner);
-    /// What clients see in place of a container, if it is behind an exposed port.
-    fn usual(&self, endpoint: &Endpoint) -> Option<&Usual>;
-    /// Whether a program of the host has this connection.
-    fn is_hosts(&self, packet: &Packet) -> bool;
+    /// The frontend that a client uses to reach a container, if it is not the container's default frontend.
+    fn other_frontend(&self, flow: &Inner) -> Option<&Front>;
+    fn set_other_frontend(&self, flow: &Inner, front: &Front);
+    fn remove_other_frontend(&self, flow: &Inner);
+    /// The default frontend of a container, if the container is behind an exposed port.
+    fn default_frontend(&self, endpoint: &Endpoint) -> Option<&Usual>;
+    /// Whether a socket of the host owns this connection.
+    fn is_host_connection(&self, packet: &Packet) -> bool;
     /// Whether a SYN for this port was passed to the host since the loader last checked.
     fn has_passed_syn(&self, service: &Service) -> bool;
     fn record_passed_syn(&self, service: &Service);
@@ -51,68 +51,74 @@ pub trait Tables: Cells + Relays {
     fn count(&self, service: &Service, packet: &Packet);
 }
 
-/// The exposed port that a packet is for. Others are only routed through the node, or for its other ports.
+/// The exposed port that a packet is addressed to. `None` if the packet is only routed through the node, or is for
+/// another port.
 #[inline(always)]
 pub fn service<'a, T: Tables>(tables: &'a T, packet: &Packet) -> Option<&'a Service> {
     let service = tables.service(&packet.port)?;
-    let is_for_node = packet.destination.is(&service.address) || tables.place(&packet.destination) == Place::Own;
+    let is_for_node =
+        packet.destination.is(&service.address) || tables.scope(&packet.destination) == AddressScope::Host;
     is_for_node.then_some(service)
 }
 
-/// Why a packet from outside is dropped, if it is. It is counted. `now` is only asked for the time if there is a limit.
+/// The reason to drop an incoming packet, if any. The drop is counted. `now` is called only if the port has a rate
+/// limit.
 #[inline(always)]
 pub fn guard(tables: &impl Tables, service: &Service, packet: &Packet, now: impl Fn() -> u64) -> Option<Reason> {
-    let reason = refusal(tables, service, packet, now)?;
+    let reason = drop_reason(tables, service, packet, now)?;
     tables.count_drop(service, reason);
     Some(reason)
 }
 
 #[inline(always)]
-fn refusal(tables: &impl Tables, service: &Service, packet: &Packet, now: impl Fn() -> u64) -> Option<Reason> {
+fn drop_reason(tables: &impl Tables, service: &Service, packet: &Packet, now: impl Fn() -> u64) -> Option<Reason> {
     if packet.is_malformed() {
         return Some(Reason::Malformed);
     }
-    if !may_come(tables, service, packet) {
+    if !is_source_allowed(tables, service, packet) {
         return Some(Reason::NotAllowed);
     }
-    let is_limited = service.packet_gap != 0 || service.connection_gap != 0 && packet.opens();
-    if !is_limited || relay::may_be_passed_on(packet) && tables.place(&packet.source) == Place::Node {
+
+    let is_limited = service.packet_gap != 0 || service.connection_gap != 0 && packet.opens_connection();
+    if !is_limited || relay::may_be_relayed(packet) && tables.scope(&packet.source) == AddressScope::Node {
         return None;
     }
+
     // An IPv6 client has a whole /64 to send from.
     let [a, b, c, d] = packet.source.0;
     let source = if a | b == 0 { Address([a, b, c, d]) } else { Address([a, b, 0, 0]) };
-    let (salt, now) = (u64::from(service.index) << 1, now());
-    if packet.opens() && exceeds(tables, &source, salt | 1, service.connection_gap, 1, now) {
+    let salt = u64::from(service.index) << 1;
+    let now = now();
+    if packet.opens_connection() && exceeds_rate(tables, &source, salt | 1, service.connection_gap, 1, now) {
         return Some(Reason::TooManyConnections);
     }
-    exceeds(tables, &source, salt, service.packet_gap, tables.segments(), now).then_some(Reason::TooManyPackets)
+    exceeds_rate(tables, &source, salt, service.packet_gap, tables.segments(), now).then_some(Reason::TooManyPackets)
 }
 
 #[inline(always)]
-fn exceeds(cells: &impl Cells, source: &Address, salt: u64, gap: u32, count: u32, now: u64) -> bool {
-    gap != 0 && !gcra::admits_merged(cells, hash::address(source, salt), gap, count, now)
+fn exceeds_rate(cells: &impl Cells, source: &Address, salt: u64, interval: u32, count: u32, now: u64) -> bool {
+    interval != 0 && !gcra::admits_merged(cells, hash::address(source, salt), interval, count, now)
 }
 
 #[inline(always)]
-fn may_come(tables: &impl Tables, service: &Service, packet: &Packet) -> bool {
+fn is_source_allowed(tables: &impl Tables, service: &Service, packet: &Packet) -> bool {
     service.flags & Service::RESTRICTED == 0
         || tables.is_allowed(&Allowed { service: service.index, source: packet.source })
 }
 
-/// The way to the client, if this is the answer of another node that serves it.
+/// The entry that leads to the client, if this packet is a reply from the node that serves the client.
 #[inline(always)]
-pub fn answer<'a, T: Tables>(tables: &'a T, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
-    let from = Port { port: packet.source_port, ..packet.port };
-    if !relay::is_ours(packet.port.port) || !tables.is_exposed(&from) {
+pub fn route_reply<'a, T: Tables>(tables: &'a T, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
+    let service_port = Port { port: packet.source_port, ..packet.port };
+    if !relay::is_relay_port(packet.port.port) || !tables.is_exposed(&service_port) {
         return None;
     }
-    relay::answer(tables, packet, now)
+    relay::route_reply(tables, packet, now)
 }
 
-/// The way to another node, if that has the client's connection or is to get it.
+/// The entry that leads to another node, if that node has the client's connection or is selected for it.
 #[inline(always)]
-pub fn pass_on<'a, T: Tables>(
+pub fn relay_to_node<'a, T: Tables>(
     tables: &'a T,
     service: &Service,
     packet: &Packet,
@@ -121,17 +127,20 @@ pub fn pass_on<'a, T: Tables>(
     if service.flags & Service::RELAYED == 0 {
         return None;
     }
-    if packet.is_tcp() && !packet.opens() {
-        return relay::within(tables, packet, now);
+    if packet.is_tcp() && !packet.opens_connection() {
+        return relay::route_segment(tables, packet, now);
     }
+
     if !packet.is_tcp()
         && let Some(relay) = relayed_flow(tables, packet, now())
     {
         return Some(relay);
     }
-    if tables.place(&packet.source) != Place::Outside {
+
+    if tables.scope(&packet.source) != AddressScope::External {
         return None;
     }
+
     let index = if service.flags & Service::SPREAD == 0 {
         slot(tables, service, packet).current()
     } else if !packet.is_tcp() && local_flow(tables, service, packet, now()) != 0 {
@@ -139,13 +148,15 @@ pub fn pass_on<'a, T: Tables>(
     } else {
         tables.share(service, spread::slot(&packet.flow()))
     };
+
     if let Some(node) = tables.backend(index)
         && node.is_node()
-        && let Some(relay) = relay::begin(tables, packet, index, node, now())
+        && let Some(relay) = relay::open(tables, packet, index, node, now())
     {
         return Some(relay);
     }
-    if packet.opens() {
+
+    if packet.opens_connection() {
         // The connection stays on this node, but an earlier one with the same addresses may have been relayed.
         relay::forget(tables, &packet.ends());
     }
@@ -156,13 +167,14 @@ pub fn pass_on<'a, T: Tables>(
 #[inline(always)]
 fn relayed_flow<'a, T: Tables>(tables: &'a T, packet: &Packet, now: u32) -> Option<&'a Relay> {
     let ends = packet.ends();
-    let relay = tables.relay(List::Fleeting, &ends)?;
+    let relay = tables.relay(RelayTable::Transient, &ends)?;
     let index = relay.backend as Index;
     let has_node_left = match tables.backend(index) {
         // The index may have been reused for another backend.
         Some(node) => !node.endpoint.address.is(&relay.ends.destination) || tables.is_draining(index),
         None => true,
     };
+
     if relay::resume(tables, &ends, relay, has_node_left, now) { Some(relay) } else { None }
 }
 
@@ -173,11 +185,13 @@ fn local_flow(tables: &impl Tables, service: &Service, packet: &Packet, now: u32
     let Some(&UdpFlow { backend, seen }) = tables.udp_flow(&flow) else { return 0 };
     let index = backend as Index;
     let Some(container) = tables.backend(index) else { return 0 };
+
     let has_left = container.is_node() || container.service != service.index || tables.is_draining(index);
     if has_left || relay::is_older(seen, relay::IDLE, now) {
         return 0;
     }
-    if relay::is_older(seen, relay::PULSE, now) {
+
+    if relay::is_older(seen, relay::REFRESH_INTERVAL, now) {
         tables.set_udp_flow(&flow, &UdpFlow { backend, seen: now });
     }
     index
@@ -191,27 +205,30 @@ pub fn enter<'a, T: Tables>(
     packet: &Packet,
     now: impl Fn() -> u32,
 ) -> Option<&'a Backend> {
-    let is_established = packet.is_tcp() && !packet.opens();
+    let is_established = packet.is_tcp() && !packet.opens_connection();
     let index = if service.flags & Service::LOCAL == 0 {
         0
     } else if is_established {
         connection_owner(tables, service, packet)
     } else {
-        choose(tables, service, packet, now)
+        choose_backend(tables, service, packet, now)
     };
+
     // A packet for another node that was not relayed is left to the host.
     let Some(backend) = tables.backend(index).filter(|backend| !backend.is_node()) else {
-        if packet.opens() {
+        if packet.opens_connection() {
             tables.record_passed_syn(service);
         }
         return None;
     };
+
     // Replies come from the container's default frontend unless the client has an entry for another one.
-    if !is_front(&backend.front, packet) {
-        remember_front(tables, backend, packet);
+    if !is_for_frontend(&backend.front, packet) {
+        record_frontend(tables, backend, packet);
     } else if !is_established {
-        forget_front(tables, backend, packet);
+        clear_frontend(tables, backend, packet);
     }
+
     tables.count(service, packet);
     Some(backend)
 }
@@ -225,13 +242,16 @@ pub(crate) fn slot(tables: &impl Tables, service: &Service, packet: &Packet) -> 
 #[inline(always)]
 fn connection_owner(tables: &impl Tables, service: &Service, packet: &Packet) -> Index {
     // The socket lookup costs more than all other steps together.
-    if (service.flags & Service::HOST_FLOWS != 0 || tables.has_passed_syn(service)) && tables.is_hosts(packet) {
+    if (service.flags & Service::HOST_FLOWS != 0 || tables.has_passed_syn(service)) && tables.is_host_connection(packet)
+    {
         return 0;
     }
+
     let slot = slot(tables, service, packet);
     if !slot.is_moving() {
         return slot.current();
     }
+
     // The entries of a removed backend are deleted later. Until then, they may match a newer connection.
     let tracked = tables.tracked(&packet.flow()).unwrap_or(0);
     if tracked != 0 && tables.backend(tracked).is_some() { tracked } else { slot.anchor() }
@@ -239,28 +259,32 @@ fn connection_owner(tables: &impl Tables, service: &Service, packet: &Packet) ->
 
 /// The backend for a SYN or a datagram, or 0 to pass it to the host.
 #[inline(always)]
-fn choose(tables: &impl Tables, service: &Service, packet: &Packet, now: impl Fn() -> u32) -> Index {
+fn choose_backend(tables: &impl Tables, service: &Service, packet: &Packet, now: impl Fn() -> u32) -> Index {
     // Replies to the host or to a container would not be rewritten.
-    let place = tables.place(&packet.source);
-    if !place.is_beyond() {
+    let scope = tables.scope(&packet.source);
+    if !scope.is_remote() {
         return 0;
     }
+
     if !packet.is_tcp() {
         let index = local_flow(tables, service, packet, now());
         if index != 0 {
             return index;
         }
     }
+
     let flow = packet.flow();
-    let is_spread = service.flags & Service::SPREAD != 0 && place == Place::Outside;
+    let is_spread = service.flags & Service::SPREAD != 0 && scope == AddressScope::External;
     if is_spread && tables.share(service, spread::slot(&flow)) != spread::LOCAL {
         return 0;
     }
+
     let slot = slot(tables, service, packet);
     let index = slot.current();
     if index == 0 {
         return 0;
     }
+
     if !packet.is_tcp() {
         tables.set_udp_flow(&flow, &UdpFlow { backend: index.into(), seen: now() });
     } else if slot.is_moving() {
@@ -271,48 +295,48 @@ fn choose(tables: &impl Tables, service: &Service, packet: &Packet, now: impl Fn
 
 /// Whether a packet was sent to this frontend.
 #[inline(always)]
-pub(crate) fn is_front(front: &Front, packet: &Packet) -> bool {
+pub(crate) fn is_for_frontend(front: &Front, packet: &Packet) -> bool {
     front.address.is(&packet.destination) && front.port.port == packet.port.port && front.device == packet.device
 }
 
 #[inline(always)]
-fn remember_front(tables: &impl Tables, backend: &Backend, packet: &Packet) {
+fn record_frontend(tables: &impl Tables, backend: &Backend, packet: &Packet) {
     let flow = Inner { client: packet.source, client_port: u32::from(packet.source_port), backend: backend.endpoint };
-    if let Some(known) = tables.other_front(&flow)
-        && is_front(known, packet)
+    if let Some(recorded) = tables.other_frontend(&flow)
+        && is_for_frontend(recorded, packet)
     {
         return;
     }
     let front = Front { address: packet.destination, port: packet.port, device: packet.device, mtu: backend.front.mtu };
-    tables.set_other_front(&flow, &front);
+    tables.set_other_frontend(&flow, &front);
 }
 
 /// The client may have used the same source port with another frontend before.
 #[inline(always)]
-fn forget_front(tables: &impl Tables, backend: &Backend, packet: &Packet) {
+fn clear_frontend(tables: &impl Tables, backend: &Backend, packet: &Packet) {
     let flow = Inner { client: packet.source, client_port: u32::from(packet.source_port), backend: backend.endpoint };
     // Unlike a deletion, a lookup takes no lock.
-    if tables.other_front(&flow).is_some() {
-        tables.remove_other_front(&flow);
+    if tables.other_frontend(&flow).is_some() {
+        tables.remove_other_frontend(&flow);
     }
 }
 
-/// What the client sees in place of the container that sent this packet, and the way to it. Without one the packet goes
-/// its usual way.
+/// The frontend from which the client expects this packet of a container. `None` leaves the packet to the host.
 #[inline(always)]
 pub fn leave<'a, T: Tables>(tables: &'a T, packet: &Packet) -> Option<&'a Front> {
     let port = Port { port: packet.source_port, ..packet.port };
     let backend = Endpoint { address: packet.source, port };
-    let usual = tables.usual(&backend)?;
-    // The container's own connections, and those that came from the host or from its neighbours.
-    if packet.opens() || !tables.place(&packet.destination).is_beyond() {
+    let default_frontend = tables.default_frontend(&backend)?;
+    // The container's own connections are not translated, nor are those from the host or from other local containers.
+    if packet.opens_connection() || !tables.scope(&packet.destination).is_remote() {
         return None;
     }
-    if usual.has_others != 0 {
+
+    if default_frontend.has_others != 0 {
         let flow = Inner { client: packet.destination, client_port: u32::from(packet.port.port), backend };
-        if let Some(other) = tables.other_front(&flow) {
+        if let Some(other) = tables.other_frontend(&flow) {
             return Some(other);
         }
     }
-    Some(&usual.front)
+    Some(&default_frontend.front)
 }

@@ -102,7 +102,9 @@ pub trait Tables {
 #[inline(always)]
 pub fn select(tables: &impl Tables, namespace: u64, socket: impl Fn() -> u64, requested: Remote) -> Option<Remote> {
     let caller = tables.caller(namespace)?;
-    let (network, address, is_attached) = (caller & !ATTACHED, requested.address, caller & ATTACHED != 0);
+    let network = caller & !ATTACHED;
+    let address = requested.address;
+    let is_attached = caller & ATTACHED != 0;
     let replicas = match tables.replicas(&Service { network, address }) {
         Some(replicas) => replicas,
         None if is_attached => {
@@ -114,10 +116,12 @@ pub fn select(tables: &impl Tables, namespace: u64, socket: impl Fn() -> u64, re
         }
         None => return None,
     };
+
     let is_declared = requested.port == replicas.port;
     if (is_declared && replicas.flags & SHARED != 0) || (!is_attached && replicas.flags & NEEDS_TUNNEL != 0) {
         return None;
     }
+
     let Remote { address, port } = replicas.pick(hash::mix(socket()) as u32)?.remote;
     Some(Remote { address, port: if is_declared { port } else { requested.port } })
 }
@@ -125,7 +129,8 @@ pub fn select(tables: &impl Tables, namespace: u64, socket: impl Fn() -> u64, re
 impl Replicas {
     /// A weight of 0 counts as 1. Returns `None` if there are more than [`REPLICAS_MAX`] replicas.
     pub fn new(port: u16, flags: u32, weighted: impl IntoIterator<Item = (Remote, u16)>) -> Option<Replicas> {
-        let (mut list, mut cumulative_weight) = ([Replica::default(); REPLICAS_MAX], 0);
+        let mut list = [Replica::default(); REPLICAS_MAX];
+        let mut cumulative_weight = 0;
         let mut slots = list.iter_mut();
         for (remote, weight) in weighted {
             cumulative_weight += u32::from(weight.max(1));
@@ -155,9 +160,9 @@ mod tests {
     const DB: u32 = 100;
 
     /// The entry of `DB` for one network. A namespace's cookie is its entry in the map of callers, and 0 has none.
-    struct World(u32, Replicas);
+    struct FakeMaps(u32, Replicas);
 
-    impl Tables for World {
+    impl Tables for FakeMaps {
         fn caller(&self, namespace: u64) -> Option<u32> {
             (namespace != 0).then_some(namespace as u32)
         }
@@ -167,75 +172,76 @@ mod tests {
         }
     }
 
-    impl World {
+    impl FakeMaps {
         /// Port 5432 is declared, and the only replica listens on port 5433 of address 7.
-        fn new(network: u32, flags: u32) -> World {
-            World(network, Replicas::new(5432, flags, [(at(7, 5433), 1)]).unwrap())
+        fn new(network: u32, flags: u32) -> FakeMaps {
+            FakeMaps(network, Replicas::new(5432, flags, [(remote(7, 5433), 1)]).unwrap())
         }
 
         fn connect(&self, caller: u32, port: u16) -> Option<Remote> {
-            select(self, caller.into(), || 9, at(DB, port))
+            select(self, caller.into(), || 9, remote(DB, port))
         }
     }
 
-    fn at(address: u32, port: u16) -> Remote {
+    fn remote(address: u32, port: u16) -> Remote {
         Remote { address, port: port.to_be().into() }
     }
 
     #[test]
     fn callers_in_the_project_reach_every_port() {
-        let world = World::new(SHOP, 0);
+        let maps = FakeMaps::new(SHOP, 0);
         for caller in [SHOP, SHOP | ATTACHED] {
-            assert_eq!(world.connect(caller, 5432), Some(at(7, 5433)));
-            assert_eq!(world.connect(caller, 9187), Some(at(7, 9187)));
-            assert_eq!(select(&world, caller.into(), || 9, at(DB + 1, 5432)), None);
+            assert_eq!(maps.connect(caller, 5432), Some(remote(7, 5433)));
+            assert_eq!(maps.connect(caller, 9187), Some(remote(7, 9187)));
+            assert_eq!(select(&maps, caller.into(), || 9, remote(DB + 1, 5432)), None);
         }
-        assert_eq!([BLOG, BLOG | ATTACHED, 0].map(|caller| world.connect(caller, 5432)), [None; 3]);
-        let without_port = World(SHOP, Replicas::new(0, 0, [(at(7, 0), 1)]).unwrap());
-        assert_eq!(without_port.connect(SHOP, 9187), Some(at(7, 9187)));
+        assert_eq!([BLOG, BLOG | ATTACHED, 0].map(|caller| maps.connect(caller, 5432)), [None; 3]);
+        let without_port = FakeMaps(SHOP, Replicas::new(0, 0, [(remote(7, 0), 1)]).unwrap());
+        assert_eq!(without_port.connect(SHOP, 9187), Some(remote(7, 9187)));
     }
 
     #[test]
     fn only_attached_callers_are_sent_through_the_tunnel() {
-        let world = World::new(SHOP, NEEDS_TUNNEL);
-        assert_eq!(world.connect(SHOP | ATTACHED, 9187), Some(at(7, 9187)));
-        assert_eq!([5432, 9187].map(|port| world.connect(SHOP, port)), [None; 2]);
+        let maps = FakeMaps::new(SHOP, NEEDS_TUNNEL);
+        assert_eq!(maps.connect(SHOP | ATTACHED, 9187), Some(remote(7, 9187)));
+        assert_eq!([5432, 9187].map(|port| maps.connect(SHOP, port)), [None; 2]);
     }
 
     #[test]
     fn other_projects_reach_only_the_declared_port_of_an_internal_service() {
-        let world = World::new(ANY_NETWORK, NEEDS_TUNNEL);
-        assert_eq!(world.connect(BLOG | ATTACHED, 5432), Some(at(7, 5433)));
-        assert_eq!([5433, 9187].map(|port| world.connect(BLOG | ATTACHED, port)), [None; 2]);
-        assert_eq!([BLOG, 0].map(|caller| world.connect(caller, 5432)), [None; 2]);
+        let maps = FakeMaps::new(ANY_NETWORK, NEEDS_TUNNEL);
+        assert_eq!(maps.connect(BLOG | ATTACHED, 5432), Some(remote(7, 5433)));
+        assert_eq!([5433, 9187].map(|port| maps.connect(BLOG | ATTACHED, port)), [None; 2]);
+        assert_eq!([BLOG, 0].map(|caller| maps.connect(caller, 5432)), [None; 2]);
     }
 
     #[test]
     fn a_shared_port_and_a_service_without_replicas_are_left_to_the_forwarder() {
-        let shared = World::new(SHOP, SHARED);
+        let shared = FakeMaps::new(SHOP, SHARED);
         assert_eq!(shared.connect(SHOP, 5432), None);
-        assert_eq!(shared.connect(SHOP, 81), Some(at(7, 81)));
-        assert_eq!(World(SHOP, Replicas::new(80, 0, []).unwrap()).connect(SHOP, 80), None);
-        let too_many = (0..=REPLICAS_MAX as u32).map(|address| (at(address, 80), 1));
+        assert_eq!(shared.connect(SHOP, 81), Some(remote(7, 81)));
+        assert_eq!(FakeMaps(SHOP, Replicas::new(80, 0, []).unwrap()).connect(SHOP, 80), None);
+        let too_many = (0..=REPLICAS_MAX as u32).map(|address| (remote(address, 80), 1));
         assert_eq!(Replicas::new(80, 0, too_many), None);
     }
 
     proptest! {
         #[test]
         fn each_replica_gets_its_share(weights in prop::collection::vec(1..20_u16, 1..=REPLICAS_MAX)) {
-            let listed = (0..).zip(&weights).map(|(address, weight)| (at(address, 80), *weight));
-            let world = World(SHOP, Replicas::new(80, 0, listed).unwrap());
-            let mut got = vec![0_u32; weights.len()];
+            let weighted = (0..).zip(&weights).map(|(address, weight)| (remote(address, 80), *weight));
+            let maps = FakeMaps(SHOP, Replicas::new(80, 0, weighted).unwrap());
+            let mut counts = vec![0_u32; weights.len()];
             const SOCKETS: u32 = 20_000;
             for socket in 0..SOCKETS {
-                let selected = select(&world, SHOP.into(), || socket.into(), at(DB, 80)).unwrap();
-                got[selected.address as usize] += 1;
+                let selected = select(&maps, SHOP.into(), || socket.into(), remote(DB, 80)).unwrap();
+                counts[selected.address as usize] += 1;
             }
             let total: u32 = weights.iter().copied().map(u32::from).sum();
-            for (got, weight) in got.into_iter().zip(weights) {
+            for (count, weight) in counts.into_iter().zip(weights) {
                 let share = f64::from(weight) / f64::from(total);
-                let (mean, deviation) = (share * f64::from(SOCKETS), (share * f64::from(SOCKETS)).sqrt());
-                prop_assert!((f64::from(got) - mean).abs() < 7.0 * deviation + 1.0, "{got} instead of {mean}");
+                let mean = share * f64::from(SOCKETS);
+                let deviation = mean.sqrt();
+                prop_assert!((f64::from(count) - mean).abs() < 7.0 * deviation + 1.0, "{count} instead of {mean}");
             }
         }
     }

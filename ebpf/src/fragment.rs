@@ -7,7 +7,7 @@ use crate::Address;
 
 /// Datagrams whose fragments are in transit at the same time; the least recently used one is evicted first.
 pub const DATAGRAMS_MAX: u32 = 4096;
-/// How long the ports stay valid, in the time of [`relay`](crate::relay). Senders reuse identifiers.
+/// How long the ports stay valid, in the time unit of [`relay`](crate::relay). Senders reuse identifiers.
 pub const LIFETIME: u32 = 2_000;
 
 /// The part of a datagram that a packet contains.

@@ -1,9 +1,10 @@
-//! Balancing TCP and UDP inside the kernel: what its programs decide, and the tables that they share with the loader
-//! (`dataplane/src/l4`). Everything here is compiled twice, for the kernel and for the host. `kernel/` is what only the
-//! kernel can run; it reads packets and tables and carries out what [`decide`] says.
+//! TCP and UDP load balancing in the kernel: the decisions of the eBPF programs, and the map formats that they share
+//! with the loader (`dataplane/src/l4`). This library is compiled twice, for the kernel and for the host. `kernel/`
+//! contains the code that only the kernel can run; it reads packets and maps, and executes the decisions of [`decide`].
 //!
-//! The types of this file are the tables' layout. They are `repr(C)` without padding, because the kernel compares keys
-//! byte by byte. Ports and addresses are in network order, as packets have them. A change here needs a new [`LAYOUT`].
+//! The types in this file define the layout of the maps. They are `repr(C)` without padding, because the kernel
+//! compares keys byte by byte. Ports and addresses are in network order, as in packets. A change here needs a new
+//! [`LAYOUT`].
 
 #![cfg_attr(not(test), no_std)]
 
@@ -28,35 +29,38 @@ pub const LAYOUT: u32 = 3;
 /// An earlier version whose maps for exposed ports all have the same format and meaning in this one, so they are reused.
 pub const COMPATIBLE_LAYOUT: u32 = 2;
 
-/// Exposed ports of a node. One that is reached by IPv4 and IPv6 counts twice, here and below.
+/// The number of exposed ports on a node. A port that is exposed for IPv4 and IPv6 counts twice, here and below.
 pub const SERVICES_MAX: u32 = 1024;
-/// Numbers of 64 bits, one bit for each port of each protocol and version of IP.
+/// The 64-bit words of a bitmap with one bit for each combination of port, protocol and IP version.
 pub const EXPOSED_WORDS: u32 = 4 * 65_536 / 64;
-/// Those that have a container here, or on other nodes that the kernel sends clients to.
+/// The number of exposed ports that have a container on this node, or on other nodes to which the kernel relays
+/// clients.
 pub const LOCAL_MAX: u32 = 512;
-/// Ring 0 stays empty, for ports without a container. The others are one for each port that has one, and some to write
-/// while packets still use the old one.
+/// Ring 0 stays empty, for ports without a container. Every other port has its own ring, and the spare rings are
+/// written while packets still use the old ones.
 pub const RINGS_MAX: u32 = 1 + LOCAL_MAX + 16;
-/// Entry 0 means none, so there is one less.
+/// Index 0 means "no backend", so one entry is unused.
 pub const BACKENDS_MAX: u32 = 8192;
-/// Connections in moving slots that are remembered; the kernel forgets the least recently used one first.
+/// The number of tracked connections in moving slots; the kernel evicts the least recently used one first.
 pub const TRACKED_MAX: u32 = 65_536;
 /// Established connections with other nodes, which count twice: once for each direction. Entries are allocated on demand, and
 /// the loader evicts them. The map of [`COMPATIBLE_LAYOUT`] is preallocated and evicts by itself; the programs work with both.
 pub const RELAYED_MAX: u32 = 131_072;
-/// The same for the [fleeting](relay::List::Fleeting) list, whose least recently used entry the kernel evicts first.
+/// The same for the [transient](relay::RelayTable::Transient) table, whose least recently used entry the kernel evicts
+/// first.
 pub const FLEETING_MAX: u32 = 65_536;
-/// Prefixes from which clients may come, for all exposed ports together.
+/// The number of allowed source prefixes, for all exposed ports together.
 pub const ALLOWED_MAX: u32 = 16_384;
-/// Addresses and networks of the node itself, and addresses of the others.
+/// The number of prefixes with an [`AddressScope`]: this node's addresses and networks, and the addresses of other
+/// nodes.
 pub const PLACES_MAX: u32 = 4096;
 /// The 64-bit words of a bitmap with one bit for each IPv4 /16 block. A set bit means that the whole block is
-/// [`Place::Outside`], which saves a prefix lookup.
+/// [`AddressScope::External`], which saves a prefix lookup.
 pub const DISTANT_WORDS: u32 = 65_536 / 64;
 /// UDP flows to local containers; the least recently used one is evicted first.
 pub const UDP_FLOWS_MAX: u32 = 32_768;
 
-/// A type that is the same bytes in the kernel and in a process.
+/// A type that has the same representation in the kernel and in user space.
 ///
 /// # Safety
 /// It is `repr(C)` or `repr(transparent)`, has no padding and no pointers, and any bytes are a value of it.
@@ -79,18 +83,18 @@ pub enum Family {
     V6,
 }
 
-/// A port of one protocol over one version of IP. Containers that listen by IPv4 cannot answer clients of IPv6.
+/// A port of one protocol and one IP version. A container that listens on IPv4 cannot serve IPv6 clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct Port {
     pub port: u16,
-    /// As in an IP header.
+    /// The protocol number, as in an IP header.
     pub protocol: u8,
     /// 4 or 6.
     pub version: u8,
 }
 
-/// Where a container listens.
+/// The address and port on which a container listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct Endpoint {
@@ -98,21 +102,21 @@ pub struct Endpoint {
     pub port: Port,
 }
 
-/// What the kernel knows of an exposed port.
+/// The configuration of an exposed port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Service {
-    /// Of its counters, and of its prefixes in the list of those allowed.
+    /// The index of its counters, which also identifies its allowed prefixes.
     pub index: u32,
-    /// Which ring of slots has its backends.
+    /// The index of the [`maglev`] ring that selects its backends.
     pub ring: u32,
-    /// [`Service::HOST_FLOWS`] and the others.
+    /// A combination of [`Service::HOST_FLOWS`] and the other flags.
     pub flags: u32,
-    /// Nanoseconds between two packets of one source, in the long run; 0 for no limit.
+    /// The minimum average interval between two packets of one source, in nanoseconds; 0 for no limit.
     pub packet_gap: u32,
     /// The same for new connections.
     pub connection_gap: u32,
-    /// The node's address that most clients use; for the others, the list of all its addresses is asked.
+    /// The node's address that most clients use. Other destinations are looked up among all of the node's addresses.
     pub address: Address,
 }
 
@@ -120,11 +124,11 @@ impl Service {
     /// The host may have connections on this port, which stay there. Only the loader sets and clears this flag; the
     /// programs record in a separate map that they passed a SYN to the host.
     pub const HOST_FLOWS: u32 = 1;
-    /// Only the prefixes of the list may use it.
+    /// Only sources in the port's allowed prefixes may use it.
     pub const RESTRICTED: u32 = 2;
-    /// It has a container here.
+    /// The port has a container on this node.
     pub const LOCAL: u32 = 4;
-    /// Other nodes may have connections of its clients, or get new ones.
+    /// Other nodes may have connections of the port's clients, or receive new ones.
     pub const RELAYED: u32 = 8;
     /// New clients are divided between this node and others by the table in [`spread`].
     pub const SPREAD: u32 = 16;
@@ -135,39 +139,40 @@ impl Service {
 #[repr(C)]
 pub struct UdpFlow {
     pub backend: u32,
-    /// When the client last sent a datagram, in the time of [`relay`] and to within a second.
+    /// When the client last sent a datagram, in the time unit of [`relay`] and to within a second.
     pub seen: u32,
 }
 
-/// What clients see in place of a container.
+/// The address and port of the node through which clients reach a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Front {
     pub address: Address,
     pub port: Port,
-    /// Through which the client's packets come and the answers leave.
+    /// The device on which the clients' packets arrive and the replies leave.
     pub device: u32,
-    /// The longest packet that fits through it.
+    /// The MTU of that device.
     pub mtu: u32,
 }
 
-/// What most clients of a container see in its place.
+/// The frontend that most clients of a container use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Usual {
     pub front: Front,
-    /// Whether some see another front: then the kernel has a list of their connections.
+    /// Not 0 if some clients use another frontend. Their connections are then recorded in a separate map.
     pub has_others: u32,
 }
 
-/// A container behind an exposed port, or another node that has some.
+/// A container behind an exposed port, or another node that has such containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Backend {
-    /// Its replica's or its node's; kept for the loader, as everything that it must know after a restart.
+    /// The ID of the replica or node. Only the loader uses it: the maps hold all the state that it needs after a
+    /// restart.
     pub id: u64,
     pub endpoint: Endpoint,
-    /// The host's end of its network cable. For a node, the device that leads to it.
+    /// The host's end of the container's veth pair. For a node, the device that leads to it.
     pub device: u32,
     /// For a node, only `address` (the source of relayed packets) and `mtu` (of the device that leads to it) are set.
     pub front: Front,
@@ -175,7 +180,7 @@ pub struct Backend {
     pub service: u32,
 }
 
-/// A client's connection to an exposed port, on whichever address of the node.
+/// A client's connection to an exposed port, on any address of the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct Flow {
@@ -184,7 +189,7 @@ pub struct Flow {
     pub port: Port,
 }
 
-/// A client's connection as its container sees it.
+/// A client's connection after translation to its container's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct Inner {
@@ -193,7 +198,7 @@ pub struct Inner {
     pub backend: Endpoint,
 }
 
-/// Both ends of a connection, as a packet names them.
+/// The addresses, ports and protocol of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct Ends {
@@ -203,23 +208,23 @@ pub struct Ends {
     pub port: Port,
 }
 
-/// What becomes of the packets that have certain ends, because another node serves the client.
+/// The translation of one direction of a connection that another node serves. Its key is the original tuple.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Relay {
-    /// Those that they get.
+    /// The tuple that the packets get.
     pub ends: Ends,
-    /// The device by which they leave.
+    /// The device on which they leave.
     pub device: u32,
-    /// Which [`Backend`] the other node is.
+    /// The [`Backend`] index of the other node.
     pub backend: u32,
-    /// In the time of [`relay`].
+    /// When the entry was last used, in the time unit of [`relay`].
     pub seen: u32,
-    /// [`Relay::ANSWERED`] and the other.
+    /// A combination of [`Relay::REPLIED`] and [`Relay::FINISHED`].
     pub flags: u32,
 }
 
-/// Key of the list of allowed prefixes; the prefix's length counts the bits of `service` too.
+/// The key of the map of allowed prefixes. The prefix length includes the bits of `service`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct Allowed {
@@ -227,42 +232,43 @@ pub struct Allowed {
     pub source: Address,
 }
 
-/// What an address is to this node.
+/// The location of an address, relative to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum AddressScope {
     /// An address of the node itself.
-    Own,
-    /// In a network of containers.
-    Inside,
+    Host,
+    /// An address in a container network.
+    Containers,
     /// An address of another node of the cluster.
     Node,
-    Outside,
+    /// Any other address.
+    External,
 }
 
-/// Counted for each exposed port, by each processor for itself.
+/// The counters of an exposed port. Each processor has its own copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Counts {
-    /// What went to containers and other nodes, in packets as they came over the wire.
+    /// The traffic to containers and other nodes. Merged packets are counted as they arrived on the wire.
     pub packets: u64,
     pub bytes: u64,
     /// TCP connections that clients opened; UDP has none.
     pub connections: u64,
-    /// By [`Reason`].
+    /// Dropped packets, indexed by [`Reason`].
     pub drops: [u64; Reason::COUNT],
 }
 
-/// Why a packet is dropped.
+/// The reason why a packet is dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u32)]
 pub enum Reason {
-    /// No program would send this.
+    /// No correct network stack would send the packet.
     Malformed,
     /// Its source is not among the allowed prefixes.
     NotAllowed,
-    /// Its source sends more packets than it may.
+    /// Its source exceeds the packet rate limit.
     TooManyPackets,
-    /// Its source opens more connections than it may.
+    /// Its source exceeds the connection rate limit.
     TooManyConnections,
 }
 
@@ -341,7 +347,7 @@ const _: () = {
 };
 
 impl Address {
-    /// From the four bytes of an IPv4 address, as a packet has them.
+    /// Creates the mapped form of an IPv4 address in network order.
     #[inline(always)]
     pub const fn v4(address: u32) -> Address {
         Address([0, 0, 0xffff_u32.to_be(), address])
@@ -356,21 +362,22 @@ impl Address {
         Address([word(a), word(b), word(c), word(d)])
     }
 
-    /// Written out, because comparing arrays is a call of a function in the kernel.
+    /// Compares two addresses word by word. Comparing the arrays would compile to a call of `memcmp`.
     #[inline(always)]
     pub const fn is(&self, other: &Address) -> bool {
-        let (Address([a, b, c, d]), Address([e, f, g, h])) = (self, other);
+        let Address([a, b, c, d]) = self;
+        let Address([e, f, g, h]) = other;
         (*a ^ *e) | (*b ^ *f) | (*c ^ *g) | (*d ^ *h) == 0
     }
 }
 
 impl Port {
-    /// A port in the host's order.
+    /// `port` is in host order.
     pub const fn new(port: u16, protocol: Protocol, family: Family) -> Port {
         Port { port: port.to_be(), protocol: protocol.number(), version: family.version() }
     }
 
-    /// Which of the [`EXPOSED_WORDS`] has its bit, and the bit.
+    /// The port's position in the bitmap of exposed ports: the index among the [`EXPOSED_WORDS`], and the bit mask.
     #[inline(always)]
     pub const fn bit(&self) -> (u32, u64) {
         let is_udp = (self.protocol == Protocol::Udp.number()) as u32;
@@ -389,14 +396,14 @@ impl Backend {
 }
 
 impl Relay {
-    /// The other node has answered.
-    pub const ANSWERED: u32 = 1;
-    /// This side of a TCP connection has said that it is done.
+    /// The other node has replied.
+    pub const REPLIED: u32 = 1;
+    /// This side of a TCP connection has sent a FIN or a reset.
     pub const FINISHED: u32 = 2;
 }
 
 impl Ends {
-    /// Those of an answer.
+    /// The tuple of a reply.
     #[inline(always)]
     pub const fn reversed(&self) -> Ends {
         Ends {
@@ -408,11 +415,11 @@ impl Ends {
     }
 }
 
-impl Place {
-    /// Whether clients are there. Others cannot come by a device that clients use.
+impl AddressScope {
+    /// Whether clients can have such an address. Packets from the other scopes cannot arrive on an external device.
     #[inline(always)]
-    pub const fn is_beyond(self) -> bool {
-        matches!(self, Place::Node | Place::Outside)
+    pub const fn is_remote(self) -> bool {
+        matches!(self, AddressScope::Node | AddressScope::External)
     }
 }
 
@@ -428,7 +435,7 @@ impl Counts {
 }
 
 impl Protocol {
-    /// As in an IP header.
+    /// The protocol number, as in an IP header.
     #[inline(always)]
     pub const fn number(self) -> u8 {
         match self {

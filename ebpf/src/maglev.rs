@@ -1,28 +1,28 @@
-//! Which backend gets a flow. A ring has 4096 slots; a flow's hash names its slot, and the slot names a backend. No
-//! flow needs to be remembered as long as its slot does not change.
+//! Selects the backend of a flow by consistent hashing. A ring has 4096 slots; the hash of a flow selects a slot, and
+//! the slot holds a backend. A flow needs no tracking as long as its slot does not change.
 //!
-//! Where a slot changes, the old backend still has flows in it. It becomes the slot's *anchor*: connections that are not
-//! remembered belong to it. New connections get the slot's current backend, and only these are remembered. Such a slot
-//! is *moving*. It settles when no other living backend can have a flow in it.
+//! When a slot changes, the old backend still has flows in it. That backend becomes the slot's *anchor*, which owns all
+//! untracked connections. New connections go to the slot's current backend, and only these are tracked. Such a slot is
+//! *moving*. It settles when no other live backend can have a flow in it.
 //!
-//! A ring is filled as in Maglev: each backend has its own order of preference over the slots, and they take turns.
-//! Maglev's orders go through the slots in equal steps. Two backends whose steps resemble each other then compete for the
-//! same slots, and many of them move when a third one leaves. So our orders are shuffled better.
+//! A ring is filled as in Maglev: each backend has its own order of preference over the slots, and the backends take
+//! turns. Maglev's orders advance in equal steps, so two backends with similar steps compete for the same slots, and
+//! many of those move when a third backend leaves. The orders here are therefore shuffled more thoroughly.
 
 use crate::hash::mix;
 
 pub const SLOTS: usize = 4096;
 
-/// Place of a backend in the table of backends; 0 is none.
+/// The index of a backend in the table of backends; 0 means none.
 pub type Index = u16;
 
-/// Who gets the flows of a slot.
+/// The current backend of a slot, and its anchor if the slot is moving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(transparent)]
 pub struct Slot(pub u32);
 
 impl Slot {
-    /// Places of backends need 13 bits of 16.
+    /// A backend index needs only 13 of its 16 bits, so the top bit is free for this flag.
     const MOVING: u32 = 1 << 31;
 
     pub const fn settled(current: Index) -> Slot {
@@ -38,13 +38,13 @@ impl Slot {
         self.0 & Slot::MOVING != 0
     }
 
-    /// Who gets new connections.
+    /// The backend that receives new connections.
     #[inline(always)]
     pub const fn current(self) -> Index {
         self.0 as Index
     }
 
-    /// Who has the connections that are not remembered.
+    /// The backend that owns the untracked connections.
     #[inline(always)]
     pub const fn anchor(self) -> Index {
         if self.is_moving() { (self.0 >> 16) as Index & 0x7fff } else { self.current() }
@@ -56,11 +56,11 @@ impl Slot {
 pub struct Member {
     index: Index,
     weight: u16,
-    /// Decides its order of preference.
+    /// Determines its order of preference.
     hash: u64,
-    /// How much of that order is behind it.
+    /// The number of slots of that order that it has tried.
     tried: u32,
-    /// A turn costs the highest weight of all.
+    /// Grows by its weight in each round. Taking a slot costs the highest weight of all members.
     credit: u32,
 }
 
@@ -72,11 +72,12 @@ impl Member {
 
     /// The next slot in its order of preference. Each step below maps the slots one to one, so the order has them all.
     fn next(&mut self) -> usize {
-        let (hash, bits) = (self.hash, SLOTS.ilog2());
-        let odd = |shift: u32| (hash >> shift) as u32 | 1;
+        let hash = self.hash;
+        let bits = SLOTS.ilog2();
+        let odd_factor = |shift: u32| (hash >> shift) as u32 | 1;
         let mut slot = self.tried.wrapping_add(hash as u32);
         for shift in [12, 24, 36, 48] {
-            slot = slot.wrapping_mul(odd(shift)) % SLOTS as u32;
+            slot = slot.wrapping_mul(odd_factor(shift)) % SLOTS as u32;
             slot ^= slot >> (bits / 2);
         }
         self.tried += 1;
@@ -84,22 +85,24 @@ impl Member {
     }
 }
 
-/// Who should get new flows, for each slot. The order of the members must be the same on every node. Without a member of
-/// any weight, nobody gets them.
+/// The backend that should receive new flows, for each slot. The order of the members must be the same on every node.
+/// If no member has a weight, all slots are 0.
 pub fn fill(members: &mut [Member]) -> [Index; SLOTS] {
     let mut slots = [0; SLOTS];
-    let price = members.iter().map(|member| u32::from(member.weight)).max().unwrap_or(0);
-    if price == 0 {
+    let slot_cost = members.iter().map(|member| u32::from(member.weight)).max().unwrap_or(0);
+    if slot_cost == 0 {
         return slots;
     }
+
     let mut free = SLOTS;
     loop {
         for member in members.iter_mut() {
             member.credit += u32::from(member.weight);
-            if member.credit < price {
+            if member.credit < slot_cost {
                 continue;
             }
-            member.credit -= price;
+            member.credit -= slot_cost;
+
             let mut slot = member.next();
             while slots[slot] != 0 {
                 slot = member.next();
@@ -113,19 +116,24 @@ pub fn fill(members: &mut [Member]) -> [Index; SLOTS] {
     }
 }
 
-/// The slot that follows on one, when `current` is to get its new connections. `lives` says whether a backend still has
-/// its connections, `is_elsewhere` whether a remembered connection of this slot is with another living backend than the
-/// given one.
-pub fn follow(old: Slot, current: Index, lives: impl Fn(Index) -> bool, is_elsewhere: impl Fn(Index) -> bool) -> Slot {
+/// The new value of the slot `old` when `current` is to receive its new connections. `is_live` returns whether a
+/// backend still has its connections. `is_elsewhere` returns whether a tracked connection of this slot belongs to
+/// another live backend than the given one.
+pub fn follow(
+    old: Slot,
+    current: Index,
+    is_live: impl Fn(Index) -> bool,
+    is_elsewhere: impl Fn(Index) -> bool,
+) -> Slot {
     let anchor = match old.anchor() {
         0 => current,
-        anchor if lives(anchor) => anchor,
+        anchor if is_live(anchor) => anchor,
         _ => current,
     };
-    // Until this slot is written, its old current backend gets more connections to remember.
-    let was_elsewhere = || old.current() != current && lives(old.current());
-    let has_others = anchor != current || old.is_moving() && (was_elsewhere() || is_elsewhere(current));
-    if has_others { Slot::moving(current, anchor) } else { Slot::settled(current) }
+    // Until this slot is written, its old current backend can receive more tracked connections.
+    let was_elsewhere = || old.current() != current && is_live(old.current());
+    let has_other_owners = anchor != current || old.is_moving() && (was_elsewhere() || is_elsewhere(current));
+    if has_other_owners { Slot::moving(current, anchor) } else { Slot::settled(current) }
 }
 
 #[cfg(test)]
@@ -153,7 +161,8 @@ mod tests {
         for count in 1..=100 {
             let members: Vec<_> = (1..=count).map(|index| (index, 1)).collect();
             let shares = shares(&ring(&members));
-            let (least, most) = (shares.values().min().unwrap(), shares.values().max().unwrap());
+            let least = shares.values().min().unwrap();
+            let most = shares.values().max().unwrap();
             assert!(shares.len() == usize::from(count) && most - least <= 1, "{count} backends: {least} to {most}");
         }
     }
@@ -167,64 +176,69 @@ mod tests {
     }
 
     #[test]
-    fn without_members_nobody_gets_anything() {
+    fn a_ring_without_weighted_members_is_empty() {
         assert!(ring(&[]).iter().chain(&ring(&[(1, 0)])).all(|index| *index == 0));
     }
 
     proptest! {
-        /// When one of N leaves, a good hash moves its share of the slots and little else.
+        /// When one of N backends leaves, a good hash moves its share of the slots and few others.
         #[test]
-        fn few_slots_move_that_need_not(ids in prop::collection::btree_set(1_u16..8000, 2..20)) {
+        fn few_slots_move_between_the_remaining_backends(ids in prop::collection::btree_set(1_u16..8000, 2..20)) {
             let all: Vec<_> = ids.iter().map(|id| (*id, 1)).collect();
-            let (before, after) = (ring(&all), ring(&all[1..]));
+            let before = ring(&all);
+            let after = ring(&all[1..]);
             let surplus = before.iter().zip(&after).filter(|(a, b)| a != b && **a != all[0].0).count();
             prop_assert!(surplus <= SLOTS / 20, "{surplus} of {SLOTS} slots moved between backends that stayed");
         }
     }
 
-    /// Connections of one slot while its backends come, drain and go: each must stay where it began.
+    /// The events of one slot while backends are added, drained and removed. Each connection must keep its first
+    /// backend.
     #[derive(Debug, Clone)]
     enum Event {
         Connect,
-        /// The backends that live, and which of them gets new connections.
+        /// The live backends, and which of them receives new connections.
         Change(BTreeSet<Index>, usize),
     }
 
     fn events() -> impl Strategy<Value = Vec<Event>> {
         let change = (prop::collection::btree_set(1_u16..6, 1..5), any::<usize>());
-        let event = prop_oneof![Just(Event::Connect), change.prop_map(|(lives, which)| Event::Change(lives, which))];
+        let event = prop_oneof![Just(Event::Connect), change.prop_map(|(live, choice)| Event::Change(live, choice))];
         prop::collection::vec(event, 1..60)
     }
 
     proptest! {
         #[test]
-        fn a_connection_stays_with_its_backend_while_that_lives(events in events()) {
+        fn a_connection_stays_with_its_backend_while_the_backend_is_live(events in events()) {
             let mut slot = Slot::settled(1);
-            // Where each connection began, and where it is remembered to be.
-            let (mut began, mut remembered) = (BTreeMap::new(), BTreeMap::new());
+            // The first backend of each connection, and the entries of the tracking table.
+            let mut owners = BTreeMap::new();
+            let mut tracked = BTreeMap::new();
+
             for (number, event) in events.into_iter().enumerate() {
                 match event {
                     Event::Connect => {
-                        began.insert(number, slot.current());
+                        owners.insert(number, slot.current());
                         if slot.is_moving() {
-                            remembered.insert(number, slot.current());
+                            tracked.insert(number, slot.current());
                         }
                     }
-                    Event::Change(lives, which) => {
-                        let current = *lives.iter().nth(which % lives.len()).unwrap();
-                        began.retain(|_, backend| lives.contains(backend));
-                        remembered.retain(|_, backend| lives.contains(backend));
-                        slot = follow(slot, current, |index| lives.contains(&index), |current| {
-                            remembered.values().any(|backend| *backend != current)
+                    Event::Change(live, choice) => {
+                        let current = *live.iter().nth(choice % live.len()).unwrap();
+                        owners.retain(|_, backend| live.contains(backend));
+                        tracked.retain(|_, backend| live.contains(backend));
+                        slot = follow(slot, current, |index| live.contains(&index), |current| {
+                            tracked.values().any(|backend| *backend != current)
                         });
                     }
                 }
-                for (connection, backend) in &began {
-                    let found = match remembered.get(connection) {
-                        Some(remembered) if slot.is_moving() => *remembered,
+
+                for (connection, backend) in &owners {
+                    let selected = match tracked.get(connection) {
+                        Some(tracked) if slot.is_moving() => *tracked,
                         _ => slot.anchor(),
                     };
-                    prop_assert_eq!(found, *backend, "connection {} in {:?}", connection, slot);
+                    prop_assert_eq!(selected, *backend, "connection {} in {:?}", connection, slot);
                 }
             }
         }

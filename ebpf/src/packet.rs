@@ -1,4 +1,4 @@
-//! A packet as far as decisions about it need it.
+//! The fields of a packet that the forwarding decisions use.
 
 use crate::{Address, Ends, Family, Flow, Port, Protocol};
 
@@ -8,34 +8,34 @@ pub struct Packet {
     pub source: Address,
     pub destination: Address,
     pub source_port: u16,
-    /// Where it goes.
+    /// The destination port, with the protocol and the IP version.
     pub port: Port,
-    /// The flags of TCP, and the length of its header, as bytes 12 and 13 have them; for UDP 0.
+    /// Bytes 12 and 13 of the TCP header, which hold its length and its flags; 0 for UDP.
     pub tcp: u16,
-    /// The device that it came by.
+    /// The device on which the packet arrived.
     pub device: u32,
 }
 
-/// Flags of TCP.
+/// TCP flags.
 const FIN: u16 = 1;
 const SYN: u16 = 2;
 const RST: u16 = 4;
 const ACK: u16 = 16;
-/// The shortest header of TCP, where bytes 12 and 13 have its length.
+/// The minimum length of a TCP header, as it is encoded in bytes 12 and 13.
 const HEADER_MIN: u16 = 5 << 12;
 
 impl Packet {
-    /// [`Packet::tcp`] of one within a connection.
-    pub const ANSWER: u16 = HEADER_MIN | ACK;
+    /// The [`Packet::tcp`] of an ordinary segment of an established connection.
+    pub const PLAIN_ACK: u16 = HEADER_MIN | ACK;
 
     #[inline(always)]
     pub fn is_tcp(&self) -> bool {
         self.port.protocol == Protocol::Tcp.number()
     }
 
-    /// Whether it asks for a new connection.
+    /// Whether it is the SYN that requests a new connection.
     #[inline(always)]
-    pub fn opens(&self) -> bool {
+    pub fn opens_connection(&self) -> bool {
         self.is_tcp() && self.tcp & (SYN | ACK) == SYN
     }
 
@@ -56,19 +56,19 @@ impl Packet {
         self.tcp & RST != 0
     }
 
-    /// Whether its sender is done with the connection.
+    /// Whether it is a FIN or a reset.
     #[inline(always)]
-    pub fn closes(&self) -> bool {
+    pub fn closes_connection(&self) -> bool {
         self.tcp & (FIN | RST) != 0
     }
 
-    /// Whether no program would send this; what is odd but seen in practice is not among it.
+    /// Whether no correct network stack would send it. Unusual packets that occur in practice are not malformed.
     #[inline(always)]
     pub fn is_malformed(&self) -> bool {
-        let is_wrong_tcp = self.tcp < HEADER_MIN
+        let has_invalid_header = self.tcp < HEADER_MIN
             || self.tcp & (FIN | SYN | RST | ACK) == 0
             || self.tcp & SYN != 0 && self.tcp & (FIN | RST) != 0;
-        self.source_port == 0 || self.is_tcp() && is_wrong_tcp
+        self.source_port == 0 || self.is_tcp() && has_invalid_header
     }
 
     #[inline(always)]
@@ -77,7 +77,7 @@ impl Packet {
         Ends { source, destination, source_port: u32::from(source_port), port }
     }
 
-    /// The same with other ends.
+    /// A copy with other addresses and ports.
     #[inline(always)]
     pub fn with(&self, ends: &Ends) -> Packet {
         let Ends { source, destination, source_port, port } = *ends;
@@ -112,9 +112,12 @@ mod tests {
     use super::clamp_mss;
     use crate::Family;
 
+    fn mss(size: u32) -> u32 {
+        (0x0204_0000 | size).to_be()
+    }
+
     #[test]
     fn only_an_mss_that_exceeds_the_mtu_is_changed() {
-        let mss = |size: u32| (0x0204_0000 | size).to_be();
         assert_eq!(clamp_mss(mss(1460), 1450, Family::V4), mss(1410));
         assert_eq!(clamp_mss(mss(1440), 1450, Family::V6), mss(1390));
         for (option, mtu) in [(mss(1400), 1450), (mss(1460), 0), (mss(1460), 70_000), (0x0101_080a_u32.to_be(), 1450)] {

@@ -1,16 +1,17 @@
-//! Connections of clients that another node serves, because this one has no container for them. Their packets leave with
-//! this node's address and a port of [`PORTS`] as their source; answers come back to that port and take the same way to the
-//! client. So it works in every network, and the other node needs to know nothing.
+//! Relays the connections of clients to another node, because this node has no container for them. This is source NAT:
+//! packets leave with this node's address and a port of [`PORTS`] as their source, and replies to that port are
+//! translated back to the client. It therefore works in every network, and needs no cooperation from the other node.
 //!
-//! Each connection is remembered for both directions, and stays with its node whatever the tables say later. There are two
-//! lists, which forget the least recently used first. An established TCP connection is in the *lasting* one. UDP, TCP whose
-//! client has not yet shown that it hears the answer, and TCP that has ended are in the *fleeting* one, so that a flood of
-//! invented clients pushes out nothing that lasts. The loader evicts from the lasting list; while that is full, established
-//! connections stay in the fleeting one.
+//! Each connection has an entry for both directions, and stays with its node even if the backends change. There are two
+//! tables, which evict the least recently used entry first. Established TCP connections are in the *established* table.
+//! UDP flows, TCP connections whose client has not completed the handshake, and closed TCP connections are in the
+//! *transient* table, so that a flood of spoofed clients evicts no established connection. The loader evicts entries
+//! from the established table; while that is full, established connections stay in the transient one.
 //!
-//! Not every node can be reached in this way: a firewall may be between them, or the port may be closed there. So a node
-//! that does not answer gets nothing new for a while ([`SILENCE`]), and the host, which has other ways, takes its clients.
-//! Many UDP services never reply, so for UDP only an ICMP error shows that a node cannot be reached.
+//! Not every node can be reached in this way: a firewall may be in between, or the port may be closed there. A node
+//! that does not reply therefore receives no new clients for a while ([`BACKOFF`]), and they are passed to the host,
+//! which has other transports. Many UDP services never reply, so for UDP only an ICMP error shows that a node is
+//! unreachable.
 //!
 //! Time is in units of 2^20 nanoseconds, about a millisecond.
 
@@ -20,46 +21,47 @@ use crate::maglev::Index;
 use crate::packet::Packet;
 use crate::{Backend, Ends, Relay, hash};
 
-/// Where connections with other nodes begin. None of the host's own begin there, as long as its settings are the usual.
+/// The source ports of relayed connections. With default settings, the host's own connections do not use them.
 pub const PORTS: Range<u16> = 16_384..32_768;
-/// Ports that are tried for a connection, before the host must take it.
-const TRIES: u32 = 8;
-/// How long a first packet waits for an answer. TCP sends it again after a second.
-const PATIENCE: u32 = 500;
-/// For which a node that did not answer gets nothing.
-const SILENCE: u32 = 60_000;
-/// For which the port of a connection that has ended is not used again: the other end remembers it for a minute.
-const REST: u32 = 61_000;
-/// Between two notes that a flow is alive.
-pub const PULSE: u32 = 1_000;
+/// The number of ports that are tried for a connection before it is passed to the host.
+const PORT_ATTEMPTS: u32 = 8;
+/// How long a SYN waits for a reply. TCP retransmits it after a second.
+const REPLY_TIMEOUT: u32 = 500;
+/// How long a node that did not reply receives no new clients.
+const BACKOFF: u32 = 60_000;
+/// How long the port of a closed connection is not reused. The other end keeps the connection in TIME_WAIT for a
+/// minute.
+const PORT_REUSE_DELAY: u32 = 61_000;
+/// The minimum interval between two updates of the time at which a flow was last used.
+pub const REFRESH_INTERVAL: u32 = 1_000;
 /// A UDP flow that is idle for this long is balanced again.
 pub const IDLE: u32 = 60_000;
 /// Another processor may record a time that is later than this one's by up to this much.
 const SKEW: u32 = 1_000;
 
-/// Flags of a connection that has ended.
-const ENDED: u32 = Relay::ANSWERED | Relay::FINISHED;
+/// The flags of a closed connection.
+const CLOSED: u32 = Relay::REPLIED | Relay::FINISHED;
 
-/// What is remembered of such connections.
+/// The maps that hold the state of relayed connections.
 pub trait Relays {
-    fn relay(&self, list: List, ends: &Ends) -> Option<&Relay>;
-    /// False if there is no room, or if `is_new` and it is known already.
-    fn set_relay(&self, list: List, ends: &Ends, relay: &Relay, is_new: bool) -> bool;
-    /// Writes [`Relay::seen`] and [`Relay::flags`] of one that is known.
-    fn note(&self, list: List, ends: &Ends, seen: u32, flags: u32);
-    fn remove_relay(&self, list: List, ends: &Ends);
-    /// Since when a node has not answered; 0 if it does.
-    fn silent_since(&self, backend: Index) -> u32;
-    fn set_silent(&self, backend: Index, since: u32);
+    fn relay(&self, table: RelayTable, ends: &Ends) -> Option<&Relay>;
+    /// Returns false if the table is full, or if `is_new` is set and the entry exists.
+    fn set_relay(&self, table: RelayTable, ends: &Ends, relay: &Relay, is_new: bool) -> bool;
+    /// Writes [`Relay::seen`] and [`Relay::flags`] of an existing entry.
+    fn update_state(&self, table: RelayTable, ends: &Ends, seen: u32, flags: u32);
+    fn remove_relay(&self, table: RelayTable, ends: &Ends);
+    /// The time since which a node has not replied; 0 if it is reachable.
+    fn unreachable_since(&self, backend: Index) -> u32;
+    fn mark_unreachable(&self, backend: Index, since: u32);
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum List {
-    Lasting,
-    Fleeting,
+pub enum RelayTable {
+    Established,
+    Transient,
 }
 
-/// From nanoseconds.
+/// Converts nanoseconds to the time unit of this module.
 #[inline(always)]
 pub const fn time(nanoseconds: u64) -> u32 {
     (nanoseconds >> 20) as u32
@@ -71,66 +73,70 @@ pub const fn is_older(seen: u32, limit: u32, now: u32) -> bool {
     now.wrapping_sub(seen).wrapping_add(SKEW) > limit + SKEW
 }
 
-/// Whether a node with this [`Relays::silent_since`] receives no new clients.
+/// Whether a node with this [`Relays::unreachable_since`] receives no new clients.
 #[inline(always)]
 pub const fn is_silent(since: u32, now: u32) -> bool {
     // The last bit of a recorded time is always set, so that it is never zero.
-    since != 0 && (now | 1).wrapping_sub(since) < SILENCE
+    since != 0 && (now | 1).wrapping_sub(since) < BACKOFF
 }
 
 /// Whether a port, in network order, is one of [`PORTS`].
 #[inline(always)]
-pub const fn is_ours(port: u16) -> bool {
+pub const fn is_relay_port(port: u16) -> bool {
     let port = u16::from_be(port);
     port >= PORTS.start && port < PORTS.end
 }
 
-/// The way to the client, if this packet is another node's answer.
+/// The entry that leads to the client, if this packet is a reply from another node.
 #[inline(always)]
-pub fn answer<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
+pub fn route_reply<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
     let ends = packet.ends();
-    if let Some(relay) = relays.relay(List::Lasting, &ends) {
-        return proceed(relays, &ends, relay, packet, now());
+    if let Some(relay) = relays.relay(RelayTable::Established, &ends) {
+        return continue_established(relays, &ends, relay, packet, now());
     }
-    let relay = relays.relay(List::Fleeting, &ends)?;
-    if relay.flags & Relay::ANSWERED == 0 {
+
+    let relay = relays.relay(RelayTable::Transient, &ends)?;
+    if relay.flags & Relay::REPLIED == 0 {
         if packet.is_reset() {
-            // The client is not told: it asks again, and the host finds another way.
-            relays.set_silent(relay.backend as Index, now());
+            // The reset is not forwarded, so the client retransmits its SYN and the host uses another transport.
+            relays.mark_unreachable(relay.backend as Index, now());
             return None;
         }
-        note(relays, &ends, relay, now(), Relay::ANSWERED);
-    } else if !packet.is_tcp() && now().wrapping_sub(relay.seen) > PULSE {
-        note(relays, &ends, relay, now(), Relay::ANSWERED);
+        update_both_directions(relays, &ends, relay, now(), Relay::REPLIED);
+    } else if !packet.is_tcp() && now().wrapping_sub(relay.seen) > REFRESH_INTERVAL {
+        update_both_directions(relays, &ends, relay, now(), Relay::REPLIED);
     }
     Some(relay)
 }
 
-/// The way of a client's packet within a TCP connection, if another node has that.
+/// The entry for a client's segment within a TCP connection, if another node serves the connection.
 #[inline(always)]
-pub fn within<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
+pub fn route_segment<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
     let ends = packet.ends();
-    if let Some(relay) = relays.relay(List::Lasting, &ends) {
-        return proceed(relays, &ends, relay, packet, now());
+    if let Some(relay) = relays.relay(RelayTable::Established, &ends) {
+        return continue_established(relays, &ends, relay, packet, now());
     }
-    let relay = relays.relay(List::Fleeting, &ends)?;
-    if relay.flags != Relay::ANSWERED || packet.closes() {
+
+    let relay = relays.relay(RelayTable::Transient, &ends)?;
+    if relay.flags != Relay::REPLIED || packet.closes_connection() {
         return Some(relay);
     }
-    shift(relays, [List::Fleeting, List::Lasting], &ends, relay, now(), Relay::ANSWERED)
+    move_connection(relays, [RelayTable::Transient, RelayTable::Established], &ends, relay, now(), Relay::REPLIED)
 }
 
-/// The way of what a router says about a packet of such a connection. `packet` is the answer that it would have had.
+/// The entry for an ICMP error about a relayed packet. `packet` is the reply that the quoted packet would have
+/// received.
 #[inline(always)]
-pub fn error<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
+pub fn route_error<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
     let ends = packet.ends();
-    if let Some(relay) = relays.relay(List::Lasting, &ends) {
+    if let Some(relay) = relays.relay(RelayTable::Established, &ends) {
         return Some(relay);
     }
-    let relay = relays.relay(List::Fleeting, &ends)?;
-    if relay.flags & Relay::ANSWERED == 0 {
-        // The other node cannot be reached. That is the host's concern, not the client's.
-        relays.set_silent(relay.backend as Index, now());
+
+    let relay = relays.relay(RelayTable::Transient, &ends)?;
+    if relay.flags & Relay::REPLIED == 0 {
+        // The other node is unreachable. The host handles that, so the client does not receive the error.
+        relays.mark_unreachable(relay.backend as Index, now());
         return None;
     }
     Some(relay)
@@ -140,22 +146,24 @@ pub fn error<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u3
 /// its node has left, or if its node never replied and is known to be unreachable.
 #[inline(always)]
 pub fn resume(relays: &impl Relays, ends: &Ends, relay: &Relay, has_node_left: bool, now: u32) -> bool {
-    let is_refused = relay.flags & Relay::ANSWERED == 0 && is_silent(relays.silent_since(relay.backend as Index), now);
+    let is_refused =
+        relay.flags & Relay::REPLIED == 0 && is_silent(relays.unreachable_since(relay.backend as Index), now);
     if has_node_left || is_refused || is_older(relay.seen, IDLE, now) {
-        relays.remove_relay(List::Fleeting, &relay.ends.reversed());
-        relays.remove_relay(List::Fleeting, ends);
+        relays.remove_relay(RelayTable::Transient, &relay.ends.reversed());
+        relays.remove_relay(RelayTable::Transient, ends);
         return false;
     }
+
     // Without this, the port of a flow that gets no replies would be given to another client.
-    if is_older(relay.seen, PULSE, now) {
-        note(relays, ends, relay, now, relay.flags);
+    if is_older(relay.seen, REFRESH_INTERVAL, now) {
+        update_both_directions(relays, ends, relay, now, relay.flags);
     }
     true
 }
 
 /// Relays the first packet of a TCP connection or a UDP flow to a node. `None` leaves it to the host.
 #[inline(always)]
-pub fn begin<'a, R: Relays>(
+pub fn open<'a, R: Relays>(
     relays: &'a R,
     packet: &Packet,
     index: Index,
@@ -164,39 +172,42 @@ pub fn begin<'a, R: Relays>(
 ) -> Option<&'a Relay> {
     let ends = packet.ends();
     if packet.is_tcp()
-        && let Some(relay) = relays.relay(List::Lasting, &ends)
+        && let Some(relay) = relays.relay(RelayTable::Established, &ends)
     {
-        // The client uses its port again, and does not say so to the connection before.
-        shift(relays, [List::Lasting, List::Fleeting], &ends, relay, now, ENDED);
+        // The client is reusing its port without having closed the previous connection.
+        move_connection(relays, [RelayTable::Established, RelayTable::Transient], &ends, relay, now, CLOSED);
     }
-    if let Some(relay) = relays.relay(List::Fleeting, &ends)
+
+    if let Some(relay) = relays.relay(RelayTable::Transient, &ends)
         && relay.ends.destination.is(&node.endpoint.address)
     {
-        let is_unanswered = relay.flags & Relay::ANSWERED == 0;
+        let awaits_reply = relay.flags & Relay::REPLIED == 0;
         let age = now.wrapping_sub(relay.seen);
-        if relay.flags & Relay::FINISHED != 0 || is_unanswered && age >= REST {
-            note(relays, &ends, relay, now, 0);
-        } else if packet.is_tcp() && is_unanswered && age > PATIENCE {
-            relays.set_silent(index, now);
-            relays.remove_relay(List::Fleeting, &relay.ends.reversed());
-            relays.remove_relay(List::Fleeting, &ends);
+        if relay.flags & Relay::FINISHED != 0 || awaits_reply && age >= PORT_REUSE_DELAY {
+            update_both_directions(relays, &ends, relay, now, 0);
+        } else if packet.is_tcp() && awaits_reply && age > REPLY_TIMEOUT {
+            relays.mark_unreachable(index, now);
+            relays.remove_relay(RelayTable::Transient, &relay.ends.reversed());
+            relays.remove_relay(RelayTable::Transient, &ends);
             return None;
         }
         return Some(relay);
     }
-    if is_silent(relays.silent_since(index), now) {
+
+    if is_silent(relays.unreachable_since(index), now) {
         return None;
     }
-    if connect(relays, packet, index, node, now) { relays.relay(List::Fleeting, &ends) } else { None }
+    if allocate_port(relays, packet, index, node, now) { relays.relay(RelayTable::Transient, &ends) } else { None }
 }
 
-/// Finds a port for a new connection, and remembers it.
+/// Allocates a source port for a new connection, and records both directions.
 #[inline(always)]
-fn connect(relays: &impl Relays, packet: &Packet, index: Index, node: &Backend, now: u32) -> bool {
+fn allocate_port(relays: &impl Relays, packet: &Packet, index: Index, node: &Backend, now: u32) -> bool {
     let ends = packet.ends();
     let hash = hash::address(&ends.source, u64::from(ends.source_port) | u64::from(ends.port.port) << 16) as u32;
-    // As answers have them.
-    let mut back = Ends {
+
+    // This is the tuple that replies will have.
+    let mut reverse = Ends {
         source: node.endpoint.address.load(),
         destination: node.front.address.load(),
         source_port: u32::from(packet.port.port),
@@ -204,109 +215,114 @@ fn connect(relays: &impl Relays, packet: &Packet, index: Index, node: &Backend, 
     };
     let mut relay =
         Relay { ends: ends.reversed(), device: packet.device, backend: u32::from(index), seen: now, flags: 0 };
-    for attempt in 0..TRIES {
-        // In odd steps, so that each is another port.
-        let place = hash.wrapping_add(attempt.wrapping_mul(hash >> 16 | 1)) as u16 % (PORTS.end - PORTS.start);
-        back.port.port = (PORTS.start + place).to_be();
-        if relays.relay(List::Lasting, &back).is_some() {
+
+    for attempt in 0..PORT_ATTEMPTS {
+        // The step is odd, so that each attempt tries a different port.
+        let offset = hash.wrapping_add(attempt.wrapping_mul(hash >> 16 | 1)) as u16 % (PORTS.end - PORTS.start);
+        reverse.port.port = (PORTS.start + offset).to_be();
+
+        if relays.relay(RelayTable::Established, &reverse).is_some() {
             continue;
         }
-        if let Some(old) = relays.relay(List::Fleeting, &back) {
-            if now.wrapping_sub(old.seen) < REST {
+        if let Some(old) = relays.relay(RelayTable::Transient, &reverse) {
+            if now.wrapping_sub(old.seen) < PORT_REUSE_DELAY {
                 continue;
             }
-            relays.remove_relay(List::Fleeting, &old.ends.reversed());
-            relays.remove_relay(List::Fleeting, &back);
+            relays.remove_relay(RelayTable::Transient, &old.ends.reversed());
+            relays.remove_relay(RelayTable::Transient, &reverse);
         }
-        // Another processor may have taken it at this moment.
-        if relays.set_relay(List::Fleeting, &back, &relay, true) {
-            relay.ends = back.reversed();
+
+        // Another processor may have taken the port in the meantime.
+        if relays.set_relay(RelayTable::Transient, &reverse, &relay, true) {
+            relay.ends = reverse.reversed();
             relay.device = node.device;
-            return relays.set_relay(List::Fleeting, &ends, &relay, false);
+            return relays.set_relay(RelayTable::Transient, &ends, &relay, false);
         }
     }
     false
 }
 
-/// Writes what is known of a fleeting connection, for both directions.
+/// Updates the time and the flags of a transient connection, for both directions.
 #[inline(always)]
-fn note(relays: &impl Relays, ends: &Ends, relay: &Relay, now: u32, flags: u32) {
-    relays.note(List::Fleeting, &relay.ends.reversed(), now, flags);
-    relays.note(List::Fleeting, ends, now, flags);
+fn update_both_directions(relays: &impl Relays, ends: &Ends, relay: &Relay, now: u32, flags: u32) {
+    relays.update_state(RelayTable::Transient, &relay.ends.reversed(), now, flags);
+    relays.update_state(RelayTable::Transient, ends, now, flags);
 }
 
-/// Moves both directions of a connection from one list to the other. If that has no room, the connection stays where it is.
+/// Moves both directions of a connection to another table. If that table is full, the connection stays where it is.
 #[inline(always)]
-fn shift<'a, R: Relays>(
+fn move_connection<'a, R: Relays>(
     relays: &'a R,
-    [from, to]: [List; 2],
+    [from, to]: [RelayTable; 2],
     ends: &Ends,
     relay: &'a Relay,
     now: u32,
     flags: u32,
 ) -> Option<&'a Relay> {
-    let other = relay.ends.reversed();
-    let has_room = match relays.relay(from, &other) {
-        Some(back) => relays.set_relay(to, &other, back, false),
+    let opposite = relay.ends.reversed();
+    let has_capacity = match relays.relay(from, &opposite) {
+        Some(reverse) => relays.set_relay(to, &opposite, reverse, false),
         None => true,
     };
-    if !has_room || !relays.set_relay(to, ends, relay, false) {
-        relays.remove_relay(to, &other);
-        relays.note(from, &other, now, flags);
-        relays.note(from, ends, now, flags);
+    if !has_capacity || !relays.set_relay(to, ends, relay, false) {
+        relays.remove_relay(to, &opposite);
+        relays.update_state(from, &opposite, now, flags);
+        relays.update_state(from, ends, now, flags);
         return Some(relay);
     }
-    relays.note(to, &other, now, flags);
-    relays.note(to, ends, now, flags);
-    relays.remove_relay(from, &other);
+
+    relays.update_state(to, &opposite, now, flags);
+    relays.update_state(to, ends, now, flags);
+    relays.remove_relay(from, &opposite);
     relays.remove_relay(from, ends);
     relays.relay(to, ends)
 }
 
-/// Continues a lasting connection, and records that it is in use.
+/// Continues an established connection, and records that it is in use.
 #[inline(always)]
-fn proceed<'a, R: Relays>(
+fn continue_established<'a, R: Relays>(
     relays: &'a R,
     ends: &Ends,
     relay: &'a Relay,
     packet: &Packet,
     now: u32,
 ) -> Option<&'a Relay> {
-    if packet.closes() {
+    if packet.closes_connection() {
         return close(relays, ends, relay, packet, now);
     }
-    if is_older(relay.seen, PULSE, now) {
-        relays.note(List::Lasting, ends, now, relay.flags);
+    if is_older(relay.seen, REFRESH_INTERVAL, now) {
+        relays.update_state(RelayTable::Established, ends, now, relay.flags);
     }
     Some(relay)
 }
 
-/// One side ends the connection. When both have, or one has at once, it need not last; what still comes finds its way.
+/// Handles a FIN or a reset. After a FIN from both sides or a reset, the connection moves to the transient table, which
+/// still routes any late packets.
 #[inline(always)]
 fn close<'a, R: Relays>(relays: &'a R, ends: &Ends, relay: &'a Relay, packet: &Packet, now: u32) -> Option<&'a Relay> {
-    let other = relays.relay(List::Lasting, &relay.ends.reversed());
-    if packet.is_reset() || other.is_some_and(|other| other.flags & Relay::FINISHED != 0) {
-        return shift(relays, [List::Lasting, List::Fleeting], ends, relay, now, ENDED);
+    let opposite = relays.relay(RelayTable::Established, &relay.ends.reversed());
+    if packet.is_reset() || opposite.is_some_and(|opposite| opposite.flags & Relay::FINISHED != 0) {
+        return move_connection(relays, [RelayTable::Established, RelayTable::Transient], ends, relay, now, CLOSED);
     }
-    relays.note(List::Lasting, ends, now, ENDED);
+    relays.update_state(RelayTable::Established, ends, now, CLOSED);
     Some(relay)
 }
 
-/// Forgets a connection, in both directions.
+/// Removes both directions of a connection.
 #[inline(always)]
 pub fn forget(relays: &impl Relays, ends: &Ends) {
-    for list in [List::Lasting, List::Fleeting] {
-        if let Some(other) = relays.relay(list, ends).map(|relay| relay.ends.reversed()) {
-            relays.remove_relay(list, &other);
-            relays.remove_relay(list, ends);
+    for table in [RelayTable::Established, RelayTable::Transient] {
+        if let Some(opposite) = relays.relay(table, ends).map(|relay| relay.ends.reversed()) {
+            relays.remove_relay(table, &opposite);
+            relays.remove_relay(table, ends);
         }
     }
 }
 
-/// Whether a packet was passed on by another node, as far as its port can tell.
+/// Whether another node may have relayed a packet, judging by its source port.
 #[inline(always)]
-pub fn may_be_passed_on(packet: &Packet) -> bool {
-    is_ours(packet.source_port)
+pub fn may_be_relayed(packet: &Packet) -> bool {
+    is_relay_port(packet.source_port)
 }
 
 const _: () = assert!((PORTS.end - PORTS.start).is_power_of_two());
@@ -318,61 +334,65 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::{IDLE, List, PATIENCE, REST, Relays, SILENCE, answer, begin, error, resume, within};
+    use super::{
+        BACKOFF, IDLE, PORT_REUSE_DELAY, REPLY_TIMEOUT, RelayTable, Relays, open, resume, route_error, route_reply,
+        route_segment,
+    };
     use crate::maglev::Index;
     use crate::packet::Packet;
     use crate::{Address, Backend, Endpoint, Ends, Family, Front, Port, Protocol, Relay};
 
     #[derive(Default)]
-    struct Lists {
-        lasting: RefCell<BTreeMap<Ends, &'static Relay>>,
-        fleeting: RefCell<BTreeMap<Ends, &'static Relay>>,
-        silent: RefCell<BTreeMap<Index, u32>>,
-        lasting_max: Cell<Option<usize>>,
+    struct FakeMaps {
+        established: RefCell<BTreeMap<Ends, &'static Relay>>,
+        transient: RefCell<BTreeMap<Ends, &'static Relay>>,
+        unreachable: RefCell<BTreeMap<Index, u32>>,
+        established_max: Cell<Option<usize>>,
     }
 
-    impl Lists {
-        fn list(&self, list: List) -> &RefCell<BTreeMap<Ends, &'static Relay>> {
-            match list {
-                List::Lasting => &self.lasting,
-                List::Fleeting => &self.fleeting,
+    impl FakeMaps {
+        fn table(&self, table: RelayTable) -> &RefCell<BTreeMap<Ends, &'static Relay>> {
+            match table {
+                RelayTable::Established => &self.established,
+                RelayTable::Transient => &self.transient,
             }
         }
     }
 
-    impl Relays for Lists {
-        fn relay(&self, list: List, ends: &Ends) -> Option<&Relay> {
-            self.list(list).borrow().get(ends).copied()
+    impl Relays for FakeMaps {
+        fn relay(&self, table: RelayTable, ends: &Ends) -> Option<&Relay> {
+            self.table(table).borrow().get(ends).copied()
         }
-        fn set_relay(&self, list: List, ends: &Ends, relay: &Relay, is_new: bool) -> bool {
-            let is_full = list == List::Lasting && self.lasting_max.get() == Some(self.lasting.borrow().len());
-            let mut list = self.list(list).borrow_mut();
-            if is_full || is_new && list.contains_key(ends) {
+        fn set_relay(&self, table: RelayTable, ends: &Ends, relay: &Relay, is_new: bool) -> bool {
+            let is_full =
+                table == RelayTable::Established && self.established_max.get() == Some(self.established.borrow().len());
+            let mut table = self.table(table).borrow_mut();
+            if is_full || is_new && table.contains_key(ends) {
                 return false;
             }
-            // As in the kernel, one that was replaced can be read until its reader is done.
-            list.insert(*ends, Box::leak(Box::new(*relay)));
+            // As in the kernel, a replaced entry stays readable until its reader has finished.
+            table.insert(*ends, Box::leak(Box::new(*relay)));
             true
         }
-        fn note(&self, list: List, ends: &Ends, seen: u32, flags: u32) {
-            if let Some(relay) = self.list(list).borrow_mut().get_mut(ends) {
+        fn update_state(&self, table: RelayTable, ends: &Ends, seen: u32, flags: u32) {
+            if let Some(relay) = self.table(table).borrow_mut().get_mut(ends) {
                 *relay = Box::leak(Box::new(Relay { seen, flags, ..**relay }));
             }
         }
-        fn remove_relay(&self, list: List, ends: &Ends) {
-            self.list(list).borrow_mut().remove(ends);
+        fn remove_relay(&self, table: RelayTable, ends: &Ends) {
+            self.table(table).borrow_mut().remove(ends);
         }
-        fn silent_since(&self, backend: Index) -> u32 {
-            self.silent.borrow().get(&backend).copied().unwrap_or(0)
+        fn unreachable_since(&self, backend: Index) -> u32 {
+            self.unreachable.borrow().get(&backend).copied().unwrap_or(0)
         }
-        fn set_silent(&self, backend: Index, since: u32) {
-            self.silent.borrow_mut().insert(backend, since | 1);
+        fn mark_unreachable(&self, backend: Index, since: u32) {
+            self.unreachable.borrow_mut().insert(backend, since | 1);
         }
     }
 
     const SYN: u16 = 2;
     const ACK: u16 = 16;
-    const CLOSE: [u16; 2] = [1, 4];
+    const CLOSE_FLAGS: [u16; 2] = [1, 4];
 
     fn node(index: Index) -> Backend {
         let port = Port::new(5432, Protocol::Tcp, Family::V4);
@@ -395,16 +415,16 @@ mod tests {
         }
     }
 
-    /// The answer to a packet that was sent on.
+    /// The reply to a relayed packet.
     fn reply(relay: &Relay, tcp: u16) -> Packet {
         Packet { tcp: 5 << 12 | tcp, device: 3, ..packet(0, 0).with(&relay.ends.reversed()) }
     }
 
-    /// The client connects, and the node answers.
-    fn connect(lists: &Lists, client: u16, to: Index, now: u32) -> Relay {
-        let relay = *begin(lists, &packet(client, SYN), to, &node(to), now).unwrap();
-        let back = answer(lists, &reply(&relay, SYN | ACK), || now).unwrap();
-        assert_eq!(back.ends, packet(client, 0).ends().reversed());
+    /// The client connects, and the node replies.
+    fn connect(maps: &FakeMaps, client: u16, to: Index, now: u32) -> Relay {
+        let relay = *open(maps, &packet(client, SYN), to, &node(to), now).unwrap();
+        let inbound = route_reply(maps, &reply(&relay, SYN | ACK), || now).unwrap();
+        assert_eq!(inbound.ends, packet(client, 0).ends().reversed());
         relay
     }
 
@@ -418,8 +438,9 @@ mod tests {
     fn events() -> impl Strategy<Value = Vec<Event>> {
         let event = prop_oneof![
             (1..40_u16, 1..4_u16).prop_map(|(client, node)| Event::Connect(client, node)),
-            (1..40_u16, any::<bool>(), 0..2_usize).prop_map(|(client, by, how)| Event::Close(client, by, how)),
-            (0..2 * REST).prop_map(Event::Wait),
+            (1..40_u16, any::<bool>(), 0..2_usize)
+                .prop_map(|(client, is_client, flag_index)| Event::Close(client, is_client, flag_index)),
+            (0..2 * PORT_REUSE_DELAY).prop_map(Event::Wait),
         ];
         prop::collection::vec(event, 1..200)
     }
@@ -427,75 +448,86 @@ mod tests {
     proptest! {
         #[test]
         fn a_connection_keeps_its_node_and_its_port(events in events()) {
-            let (lists, mut open, mut now) = (Lists::default(), BTreeMap::new(), 1_u32);
+            let maps = FakeMaps::default();
+            let mut connections = BTreeMap::new();
+            let mut now = 1_u32;
+
             for event in events {
                 match event {
-                    Event::Connect(client, to) if !open.contains_key(&client) => {
-                        let relay = connect(&lists, client, to, now);
+                    Event::Connect(client, to) if !connections.contains_key(&client) => {
+                        let relay = connect(&maps, client, to, now);
                         prop_assert!(relay.ends.destination.is(&node(to).endpoint.address));
-                        let again = within(&lists, &packet(client, ACK), || now).unwrap();
-                        prop_assert_eq!(again.ends, relay.ends);
-                        open.insert(client, relay);
+                        let next_segment = route_segment(&maps, &packet(client, ACK), || now).unwrap();
+                        prop_assert_eq!(next_segment.ends, relay.ends);
+                        connections.insert(client, relay);
                     }
-                    Event::Close(client, is_client, how) => {
-                        let Some(relay) = open.remove(&client) else { continue };
-                        let flags = ACK | CLOSE[how];
-                        let (one, other) = (packet(client, flags), reply(&relay, flags));
-                        let by_client = || within(&lists, &one, || now).is_some();
-                        let by_node = || answer(&lists, &other, || now).is_some();
+                    Event::Close(client, is_client, flag_index) => {
+                        let Some(relay) = connections.remove(&client) else { continue };
+                        let flags = ACK | CLOSE_FLAGS[flag_index];
+                        let from_client = packet(client, flags);
+                        let from_node = reply(&relay, flags);
+                        let by_client = || route_segment(&maps, &from_client, || now).is_some();
+                        let by_node = || route_reply(&maps, &from_node, || now).is_some();
                         let both: [&dyn Fn() -> bool; 2] = [&by_client, &by_node];
                         let first = usize::from(!is_client);
                         prop_assert!(both[first]() && both[1 - first]());
-                        // The last word is heard too.
-                        prop_assert!(within(&lists, &packet(client, ACK), || now).is_some());
+                        // The final ACK is still relayed.
+                        prop_assert!(route_segment(&maps, &packet(client, ACK), || now).is_some());
                     }
                     Event::Wait(time) => now += time,
                     Event::Connect(..) => {}
                 }
-                for (client, relay) in &open {
-                    let there = within(&lists, &packet(*client, ACK), || now).map(|relay| relay.ends);
-                    prop_assert_eq!(there, Some(relay.ends));
-                    let back = answer(&lists, &reply(relay, ACK), || now).map(|relay| relay.ends);
-                    prop_assert_eq!(back, Some(packet(*client, 0).ends().reversed()));
+
+                for (client, relay) in &connections {
+                    let outbound = route_segment(&maps, &packet(*client, ACK), || now).map(|relay| relay.ends);
+                    prop_assert_eq!(outbound, Some(relay.ends));
+                    let inbound = route_reply(&maps, &reply(relay, ACK), || now).map(|relay| relay.ends);
+                    prop_assert_eq!(inbound, Some(packet(*client, 0).ends().reversed()));
                 }
             }
-            // What has ended need not last.
-            prop_assert_eq!(lists.lasting.borrow().len(), 2 * open.len());
+
+            // Closed connections have left the established table.
+            prop_assert_eq!(maps.established.borrow().len(), 2 * connections.len());
         }
     }
 
-    #[test]
-    fn a_node_that_does_not_answer_is_left_alone_for_a_while() {
-        let lists = Lists::default();
-        let ask = |client, now| begin(&lists, &packet(client, SYN), 1, &node(1), now).is_some();
-        assert!(ask(1, 10) && ask(1, 20), "an impatient client");
-        assert!(!ask(1, 20 + PATIENCE) && !ask(2, 1000));
-        assert!(ask(3, 1000 + SILENCE));
-        connect(&lists, 4, 1, 1000 + SILENCE);
+    /// Whether a SYN of this client is relayed to node 1.
+    fn accepts_syn(maps: &FakeMaps, client: u16, now: u32) -> bool {
+        open(maps, &packet(client, SYN), 1, &node(1), now).is_some()
     }
 
     #[test]
-    fn a_connection_works_while_the_lasting_list_is_full_and_moves_there_later() {
-        for room in [0, 1] {
-            let lists = Lists { lasting_max: Cell::new(Some(room)), ..Lists::default() };
-            let relay = connect(&lists, 1, 1, 1);
-            for (lasting_max, entries) in [(Some(room), 0), (None, 2)] {
-                lists.lasting_max.set(lasting_max);
-                assert_eq!(within(&lists, &packet(1, ACK), || 2).unwrap().ends, relay.ends);
-                assert!(answer(&lists, &reply(&relay, ACK), || 2).is_some());
-                assert_eq!(lists.lasting.borrow().len(), entries);
+    fn a_node_that_does_not_reply_gets_no_clients_during_the_backoff() {
+        let maps = FakeMaps::default();
+
+        assert!(accepts_syn(&maps, 1, 10) && accepts_syn(&maps, 1, 20), "an early retransmission is relayed");
+        assert!(!accepts_syn(&maps, 1, 20 + REPLY_TIMEOUT) && !accepts_syn(&maps, 2, 1000));
+        assert!(accepts_syn(&maps, 3, 1000 + BACKOFF));
+        connect(&maps, 4, 1, 1000 + BACKOFF);
+    }
+
+    #[test]
+    fn a_connection_works_while_the_established_table_is_full_and_moves_there_later() {
+        for capacity in [0, 1] {
+            let maps = FakeMaps { established_max: Cell::new(Some(capacity)), ..FakeMaps::default() };
+            let relay = connect(&maps, 1, 1, 1);
+            for (established_max, entries) in [(Some(capacity), 0), (None, 2)] {
+                maps.established_max.set(established_max);
+                assert_eq!(route_segment(&maps, &packet(1, ACK), || 2).unwrap().ends, relay.ends);
+                assert!(route_reply(&maps, &reply(&relay, ACK), || 2).is_some());
+                assert_eq!(maps.established.borrow().len(), entries);
             }
         }
     }
 
     #[test]
     fn traffic_marks_an_established_connection_as_used() {
-        let lists = Lists::default();
-        let relay = connect(&lists, 1, 1, 1);
+        let maps = FakeMaps::default();
+        let relay = connect(&maps, 1, 1, 1);
         for now in [1, IDLE] {
-            within(&lists, &packet(1, ACK), || now).unwrap();
-            answer(&lists, &reply(&relay, ACK), || now).unwrap();
-            assert_eq!(lists.lasting.borrow().values().map(|relay| relay.seen).collect::<Vec<_>>(), [now; 2]);
+            route_segment(&maps, &packet(1, ACK), || now).unwrap();
+            route_reply(&maps, &reply(&relay, ACK), || now).unwrap();
+            assert_eq!(maps.established.borrow().values().map(|relay| relay.seen).collect::<Vec<_>>(), [now; 2]);
         }
     }
 
@@ -503,42 +535,42 @@ mod tests {
         Packet { port: Port::new(5432, Protocol::Udp, Family::V4), tcp: 0, ..packet(client, 0) }
     }
 
-    fn resumes(lists: &Lists, client: u16, has_node_left: bool, now: u32) -> bool {
+    fn resumes(maps: &FakeMaps, client: u16, has_node_left: bool, now: u32) -> bool {
         let ends = datagram(client).ends();
-        resume(lists, &ends, lists.relay(List::Fleeting, &ends).unwrap(), has_node_left, now)
+        resume(maps, &ends, maps.relay(RelayTable::Transient, &ends).unwrap(), has_node_left, now)
     }
 
     #[test]
     fn one_way_udp_stays_relayed_until_it_is_idle() {
-        let lists = Lists::default();
-        begin(&lists, &datagram(1), 1, &node(1), 10).unwrap();
-        for now in [10 + 2 * PATIENCE, IDLE, 2 * IDLE - 10] {
-            assert!(resumes(&lists, 1, false, now), "at {now}");
+        let maps = FakeMaps::default();
+        open(&maps, &datagram(1), 1, &node(1), 10).unwrap();
+        for now in [10 + 2 * REPLY_TIMEOUT, IDLE, 2 * IDLE - 10] {
+            assert!(resumes(&maps, 1, false, now), "at {now}");
         }
-        assert_eq!(lists.silent_since(1), 0);
-        assert!(!resumes(&lists, 1, false, 3 * IDLE));
-        assert!(lists.fleeting.borrow().is_empty());
+        assert_eq!(maps.unreachable_since(1), 0);
+        assert!(!resumes(&maps, 1, false, 3 * IDLE));
+        assert!(maps.transient.borrow().is_empty());
     }
 
     #[test]
     fn a_udp_flow_ends_when_its_node_leaves_or_is_unreachable() {
-        let lists = Lists::default();
-        let [_, second] = [1, 2].map(|client| *begin(&lists, &datagram(client), 1, &node(1), 10).unwrap());
-        assert!(!resumes(&lists, 1, true, 20));
-        assert!(error(&lists, &reply(&second, 0), || 20).is_none());
-        assert!(!resumes(&lists, 2, false, 30));
-        assert!(begin(&lists, &datagram(2), 1, &node(1), 30).is_none());
+        let maps = FakeMaps::default();
+        let [_, second] = [1, 2].map(|client| *open(&maps, &datagram(client), 1, &node(1), 10).unwrap());
+        assert!(!resumes(&maps, 1, true, 20));
+        assert!(route_error(&maps, &reply(&second, 0), || 20).is_none());
+        assert!(!resumes(&maps, 2, false, 30));
+        assert!(open(&maps, &datagram(2), 1, &node(1), 30).is_none());
     }
 
     #[test]
-    fn a_flood_takes_ports_only_for_a_while() {
-        let lists = Lists::default();
-        let old = connect(&lists, 1, 1, 1);
-        within(&lists, &packet(1, ACK), || 1).unwrap();
-        let ask = |client, now| begin(&lists, &packet(client, SYN), 1, &node(1), now).is_some();
-        let served = (2..60_000).filter(|client| ask(*client, 1)).count();
+    fn a_flood_occupies_ports_only_temporarily() {
+        let maps = FakeMaps::default();
+        let old = connect(&maps, 1, 1, 1);
+        route_segment(&maps, &packet(1, ACK), || 1).unwrap();
+
+        let served = (2..60_000).filter(|client| accepts_syn(&maps, *client, 1)).count();
         assert!((15_000..16_384).contains(&served), "{served}");
-        assert!((2..100).all(|client| ask(client, 2 * REST)));
-        assert_eq!(within(&lists, &packet(1, ACK), || 2 * REST).unwrap().ends, old.ends);
+        assert!((2..100).all(|client| accepts_syn(&maps, client, 2 * PORT_REUSE_DELAY)));
+        assert_eq!(route_segment(&maps, &packet(1, ACK), || 2 * PORT_REUSE_DELAY).unwrap().ends, old.ends);
     }
 }

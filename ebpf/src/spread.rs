@@ -24,7 +24,8 @@ impl Shares {
     pub fn new(recipients: &[(Index, u32)]) -> Shares {
         let total: u64 = recipients.iter().map(|(_, weight)| u64::from(*weight)).sum();
         let mut slots = [LOCAL; SLOTS];
-        let (mut start, mut sum) = (0, 0);
+        let mut start = 0;
+        let mut sum = 0;
         for &(recipient, weight) in recipients {
             sum += u64::from(weight);
             let end = (sum * SLOTS as u64 + total / 2).checked_div(total).unwrap_or(0) as usize;

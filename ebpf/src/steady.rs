@@ -6,7 +6,7 @@
 
 use crate::decide::{self, Packet, Tables};
 use crate::maglev::Index;
-use crate::relay::{self, PULSE};
+use crate::relay::{self, REFRESH_INTERVAL};
 use crate::{Backend, Endpoint, Ends, Front, Plain, Port, Relay, Service};
 
 /// The entries of the array of [`LocalPort`]s, which is indexed by the port in network order.
@@ -47,7 +47,7 @@ impl LocalPort {
 /// Lookups that only this path uses.
 pub trait Shortcuts: Tables {
     fn local_port(&self, port: u16) -> LocalPort;
-    /// The entry in the [lasting](relay::List::Lasting) list.
+    /// The entry in the [established](relay::RelayTable::Established) table.
     fn established(&self, ends: Ends) -> Option<&Relay>;
 }
 
@@ -66,12 +66,12 @@ pub enum Route<'a> {
 #[inline(always)]
 pub fn local_port(tables: &impl Shortcuts, packet: &Packet) -> Option<LocalPort> {
     let port = tables.local_port(packet.port.port);
-    if port.ring != 0 && !may_be_answer(tables, packet) { Some(port) } else { None }
+    if port.ring != 0 && !may_be_reply(tables, packet) { Some(port) } else { None }
 }
 
 #[inline(always)]
-fn may_be_answer(tables: &impl Tables, packet: &Packet) -> bool {
-    relay::is_ours(packet.port.port) && tables.is_exposed(&Port { port: packet.source_port, ..packet.port })
+fn may_be_reply(tables: &impl Tables, packet: &Packet) -> bool {
+    relay::is_relay_port(packet.port.port) && tables.is_exposed(&Port { port: packet.source_port, ..packet.port })
 }
 
 /// Whether the port has a limit that applies to established connections.
@@ -88,8 +88,8 @@ pub fn route<'a>(
     enforces_limits: bool,
     now: impl FnOnce() -> u32,
 ) -> Option<Route<'a>> {
-    let mut counted = None;
-    if !may_be_answer(tables, packet) {
+    let mut client_service = None;
+    if !may_be_reply(tables, packet) {
         let Some(service) = tables.service(&packet.port) else { return Some(Route::Host) };
         if enforces_limits && has_limits(service) || !packet.destination.is(&service.address) {
             return None;
@@ -97,11 +97,16 @@ pub fn route<'a>(
         if service.flags & Service::RELAYED == 0 {
             return Some(Route::Local(service));
         }
-        counted = Some(service);
+        client_service = Some(service);
     }
+
     let relay = tables.established(packet.ends())?;
     // The general path records that the connection is in use.
-    if relay::is_older(relay.seen, PULSE, now()) { None } else { Some(Route::Relayed(counted, relay)) }
+    if relay::is_older(relay.seen, REFRESH_INTERVAL, now()) {
+        None
+    } else {
+        Some(Route::Relayed(client_service, relay))
+    }
 }
 
 /// The container for a packet to a local port. `None` requires the general path.
@@ -111,18 +116,24 @@ pub fn container<'a>(tables: &'a impl Tables, port: LocalPort, packet: &Packet) 
     if tables.has_passed_syn(service) {
         return None;
     }
+
     let slot = decide::slot(tables, service, packet);
     if slot.is_moving() {
         return None;
     }
+
     // The comparison of frontends also excludes other nodes and other destinations than this node.
     let backend = tables.backend(slot.current())?;
-    if backend.service == service.index && decide::is_front(&backend.front, packet) { Some(backend) } else { None }
+    if backend.service == service.index && decide::is_for_frontend(&backend.front, packet) {
+        Some(backend)
+    } else {
+        None
+    }
 }
 
 /// The default frontend of a backend, if that backend is the container that sent this reply.
 #[inline(always)]
-pub fn sender_front<'a>(tables: &'a impl Tables, index: Index, reply: &Packet) -> Option<&'a Front> {
+pub fn sender_frontend<'a>(tables: &'a impl Tables, index: Index, reply: &Packet) -> Option<&'a Front> {
     let backend = tables.backend(index)?;
     let Endpoint { address, port } = &backend.endpoint;
     let is_sender = address.is(&reply.source)
@@ -132,10 +143,10 @@ pub fn sender_front<'a>(tables: &'a impl Tables, index: Index, reply: &Packet) -
     if is_sender { Some(&backend.front) } else { None }
 }
 
-/// The index for [`sender_front`], from the ring of the frontend's port. It may be unknown while slots are moving.
+/// The index for [`sender_frontend`], from the ring of the frontend's port. It may be unknown while slots are moving.
 #[inline(always)]
 pub fn find_sender(tables: &impl Tables, reply: &Packet, front: &Front) -> Option<Index> {
     let request = Packet { source: reply.destination, source_port: reply.port.port, port: front.port, ..*reply };
     let index = decide::slot(tables, tables.service(&request.port)?, &request).anchor();
-    sender_front(tables, index, reply).map(|_| index)
+    sender_frontend(tables, index, reply).map(|_| index)
 }

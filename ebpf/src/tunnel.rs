@@ -149,7 +149,8 @@ impl Peer {
     #[inline(always)]
     pub fn has_sent(&self, origin: &Origin, settings: &Settings) -> bool {
         // Comparing the arrays would call `memcmp`.
-        let ([a, b, c, d], [e, f, g]) = (self.underlay, self.token);
+        let [a, b, c, d] = self.underlay;
+        let [e, f, g] = self.token;
         let underlay =
             (a ^ origin.underlay[0]) | (b ^ origin.underlay[1]) | (c ^ origin.underlay[2]) | (d ^ origin.underlay[3]);
         let token = (e ^ origin.token[0]) | (f ^ origin.token[1]) | (g ^ origin.token[2]);
@@ -224,15 +225,18 @@ pub fn from_container<'a>(
     if !is_behind(environment, source, device) {
         return Verdict::Drop;
     }
+
     let is_on_bridge = (source ^ destination) & SUBNET_MASK == 0;
     if is_on_bridge || !settings.contains(destination) || destination == node_address(settings.block) {
         return Verdict::Pass;
     }
+
     let is_local = block(destination) == settings.block;
     // Other hosts may have addresses in the unused blocks. The host has no route to the block of a former peer.
     if !is_local && environment.peer(block(destination)).is_none() {
         return Verdict::Pass;
     }
+
     if !packet.is_within_project() && !is_node(destination) {
         expect_replies(environment, packet);
     }
@@ -293,8 +297,9 @@ fn expect_replies(environment: &impl Environment, packet: &Packet) {
     if environment.is_internal(endpoint(packet.source, ports.source)) {
         return;
     }
-    let (flow, now) =
-        (Flow::udp(packet.destination, ports.destination, packet.source, ports.source), environment.now());
+
+    let flow = Flow::udp(packet.destination, ports.destination, packet.source, ports.source);
+    let now = environment.now();
     if environment.last_seen(&flow) != Some(now) {
         environment.record(&flow, now);
     }
@@ -331,12 +336,14 @@ fn admits(environment: &impl Environment, container: Option<&Container>, packet:
     if !packet.is_first() {
         return refresh(environment, &Flow::datagram(packet));
     }
+
     let Some(ports) = environment.ports() else { return false };
     let is_admitted = environment.is_internal(endpoint(packet.destination, ports.destination))
         || match packet.protocol {
             Packet::TCP => is_tcp_reply(environment, container, packet, ports),
             _ => refresh(environment, &Flow::udp(packet.source, ports.source, packet.destination, ports.destination)),
         };
+
     if is_admitted && packet.is_fragment() {
         environment.record(&Flow::datagram(packet), environment.now());
     }
@@ -365,6 +372,7 @@ fn refresh(environment: &impl Environment, flow: &Flow) -> bool {
     if idle > FLOW_IDLE_SECS {
         return false;
     }
+
     if idle > 0 {
         environment.record(flow, now);
     }

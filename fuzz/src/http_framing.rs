@@ -1,9 +1,9 @@
 //! The proxy must find the same request boundaries however the network divides the bytes. The first byte of an input is
-//! the size of the pieces.
+//! the size of the chunks.
 
 use orca_dataplane::fuzzed::{Framing, HeadLimits};
 
-/// Small, so that short inputs reach them.
+/// The limits are small, so that short inputs reach them.
 const LIMITS: HeadLimits = HeadLimits { head_bytes_max: 256, fields_max: 8 };
 
 #[derive(Debug, PartialEq, Eq)]
@@ -21,17 +21,17 @@ pub fn check(input: &[u8]) -> bool {
     whole.is_some_and(|position| position.requests.0 > 0)
 }
 
-/// `None` after a violation. Which of several violations is found first may depend on the pieces.
+/// `None` after a violation. Which of several violations is found first may depend on the chunk size.
 fn read(bytes: &[u8], size: usize) -> Option<Position> {
     let mut framing = Framing::new(LIMITS);
-    for mut piece in bytes.chunks(size) {
-        while !piece.is_empty() {
-            let consumed = framing.feed(piece).ok()?;
-            assert!(consumed == piece.len() || framing.is_paused());
+    for mut chunk in bytes.chunks(size) {
+        while !chunk.is_empty() {
+            let consumed = framing.feed(chunk).ok()?;
+            assert!(consumed == chunk.len() || framing.is_paused());
             // The proxy overwrites these ranges of its input.
             assert!(framing.odd().places.drain(..).all(|range| range.end <= consumed));
             framing.resume();
-            piece = &piece[consumed..];
+            chunk = &chunk[consumed..];
         }
     }
     Some(Position { requests: framing.arrived(), is_in_head: framing.is_in_head(), is_in_body: framing.is_in_body() })

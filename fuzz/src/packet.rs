@@ -25,17 +25,20 @@ struct Buffer([u8; 2 * FRAME_LENGTH_MAX]);
 pub fn check(input: &[u8]) -> bool {
     let Some((length, frames)) = input.split_first() else { return false };
     let (first, second) = frames.split_at(usize::from(*length).min(frames.len()));
-    let parse_both = |padding| {
-        FRAGMENTS.clear();
-        [first, second].map(|frame| parse(frame, padding))
-    };
-    let parsed = parse_both(0);
-    assert_eq!(parse_both(0xff), parsed);
-    if let [Some((before, _)), Some((packet, true))] = parsed {
+    let parsed = parse_both([first, second], 0);
+    assert_eq!(parse_both([first, second], 0xff), parsed);
+
+    if let [Some((first_fragment, _)), Some((packet, true))] = parsed {
         let ports = |packet: Packet| (packet.source_port, packet.port.port);
-        assert_eq!(ports(packet), ports(before), "a later fragment has the ports of the first one");
+        assert_eq!(ports(packet), ports(first_fragment), "a later fragment has the ports of the first one");
     }
     parsed[1].is_some()
+}
+
+/// Parses two consecutive frames, starting with an empty fragment map.
+fn parse_both(frames: [&[u8]; 2], padding: u8) -> [Option<(Packet, bool)>; 2] {
+    FRAGMENTS.clear();
+    frames.map(|frame| parse(frame, padding))
 }
 
 /// The packet, and whether it is a later fragment. `padding` fills the memory around the frame.
@@ -45,10 +48,12 @@ fn parse(frame: &[u8], padding: u8) -> Option<(Packet, bool)> {
     buffer.0[FRAME_START..][..frame.len()].copy_from_slice(frame);
     let start = buffer.0.as_ptr().expose_provenance() + FRAME_START;
     let raw = Raw { start, end: start + frame.len(), device: 1 };
+
     if let Some(steady) = raw.parse_steady() {
         let general = raw.parse(Family::V4).map(|(packet, _)| packet);
         assert_eq!(general, Some(Packet { tcp: raw.steady_tcp(), ..steady }), "both parsers must agree");
     }
+
     let family = match raw.ether_type() {
         IPV4 => Family::V4,
         IPV6 => Family::V6,
@@ -59,11 +64,13 @@ fn parse(frame: &[u8], padding: u8) -> Option<(Packet, bool)> {
     if header.part == Part::Later {
         return Some((packet, true));
     }
-    let at = match family {
+
+    let transport = match family {
         Family::V4 => 14 + usize::from(frame[14] & 0x0f) * 4,
         Family::V6 if header.part == Part::First => 14 + 40 + 8,
         Family::V6 => 14 + 40,
     };
-    assert_eq!([packet.source_port, packet.port.port].map(u16::to_ne_bytes).as_flattened(), &frame[at..at + 4]);
+    let ports = [packet.source_port, packet.port.port].map(u16::to_ne_bytes);
+    assert_eq!(ports.as_flattened(), &frame[transport..transport + 4]);
     Some((packet, false))
 }

@@ -19,20 +19,21 @@ pub fn run(directory: &Path, check: fn(&[u8]) -> bool) {
 }
 
 fn mutate(seed: &[u8], state: &mut u64) -> Vec<u8> {
-    // A linear congruential generator, so that every run has the same inputs.
-    let mut below = |bound: usize| {
-        *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (*state >> 33) as usize % bound
-    };
     let mut input = seed.to_vec();
-    for _ in 0..=below(3) {
-        let at = below(input.len());
-        match below(4) {
-            0 => input[at] ^= 1 << below(8),
-            1 => input[at] = below(256) as u8,
-            2 => input.insert(at, seed[below(seed.len())]),
-            _ => input.truncate(at + 1),
+    for _ in 0..=random_below(state, 3) {
+        let position = random_below(state, input.len());
+        match random_below(state, 4) {
+            0 => input[position] ^= 1 << random_below(state, 8),
+            1 => input[position] = random_below(state, 256) as u8,
+            2 => input.insert(position, seed[random_below(state, seed.len())]),
+            _ => input.truncate(position + 1),
         }
     }
     input
+}
+
+/// A linear congruential generator, so that every run has the same inputs.
+fn random_below(state: &mut u64, bound: usize) -> usize {
+    *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+    (*state >> 33) as usize % bound
 }

@@ -1,5 +1,5 @@
 //! The decoder must find the same frames however the network divides the bytes, and must account for every byte. No
-//! message may cause a panic. The first byte of an input is the size of the pieces.
+//! message may cause a panic. The first byte of an input is the size of the chunks.
 
 use orca_wire::codec::{Decoder, Frame, FrameError, decode};
 use orca_wire::message::agent::{FromAgent, ToAgent};
@@ -20,9 +20,10 @@ pub fn check(input: &[u8]) -> bool {
 }
 
 fn read(bytes: &[u8], size: usize) -> (Vec<Frame>, Result<(), FrameError>) {
-    let (mut decoder, mut frames) = (Decoder::default(), Vec::new());
-    for piece in bytes.chunks(size) {
-        decoder.push(piece);
+    let mut decoder = Decoder::default();
+    let mut frames = Vec::new();
+    for chunk in bytes.chunks(size) {
+        decoder.push(chunk);
         loop {
             match decoder.frame() {
                 Ok(Some(frame)) => frames.push(frame),
@@ -31,9 +32,14 @@ fn read(bytes: &[u8], size: usize) -> (Vec<Frame>, Result<(), FrameError>) {
             }
         }
     }
-    let length = |(Frame::Message(body) | Frame::Raw(body)): &Frame| HEADER_LENGTH + body.len();
-    assert_eq!(frames.iter().map(length).sum::<usize>() + decoder.held(), bytes.len());
+
+    assert_eq!(frames.iter().map(encoded_length).sum::<usize>() + decoder.held(), bytes.len());
     (frames, decoder.end())
+}
+
+fn encoded_length(frame: &Frame) -> usize {
+    let (Frame::Message(body) | Frame::Raw(body)) = frame;
+    HEADER_LENGTH + body.len()
 }
 
 fn is_message(body: &[u8]) -> bool {

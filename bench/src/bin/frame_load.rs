@@ -21,12 +21,16 @@ fn main() -> Result<(), Box<dyn Error>> {
     let [file, length, seconds, rate_max] = arguments.as_slice() else {
         return Err("usage: frame_load FILE LENGTH SECONDS FRAMES_PER_SECOND_MAX".into());
     };
-    let (bytes, length, rate_max): (_, NonZeroUsize, NonZeroU32) =
-        (fs::read(file)?, length.parse()?, rate_max.parse()?);
+
+    let bytes = fs::read(file)?;
+    let length: NonZeroUsize = length.parse()?;
+    let rate_max: NonZeroU32 = rate_max.parse()?;
     let duration = Duration::try_from_secs_f64(seconds.parse()?)?;
     let mut device = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut frames = bytes.chunks_exact(length.get()).cycle();
-    let (start, mut count) = (Instant::now(), 0_u64);
+
+    let start = Instant::now();
+    let mut count = 0_u64;
     while start.elapsed() < duration {
         for _ in 0..BURST {
             device.write_all(frames.next().ok_or("the file contains no frame")?)?;
@@ -36,6 +40,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             thread::sleep(ahead);
         }
     }
+
     println!("{count}");
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::error::Error;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustls::client::Resumption;
@@ -16,11 +17,14 @@ use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, HandshakeKin
 
 const REQUEST: &[u8] = b"GET /1k HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
 
+/// An error that a client's thread can return.
+type ClientError = Box<dyn Error + Send + Sync>;
+
 /// Accepts any certificate: verification is client work, which is not measured.
 #[derive(Debug)]
-struct Anyone;
+struct AcceptAnyCertificate;
 
-impl ServerCertVerifier for Anyone {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -60,56 +64,70 @@ fn main() -> Result<(), Box<dyn Error>> {
     let [address, clients, seconds, kind] = arguments.as_slice() else {
         return Err("usage: handshakes ADDRESS CLIENTS SECONDS full|resumed".into());
     };
-    let (address, clients): (SocketAddr, usize) = (address.parse()?, clients.parse()?);
-    let until = Instant::now() + Duration::from_secs(seconds.parse()?);
-    let wanted = match kind.as_str() {
+
+    let address: SocketAddr = address.parse()?;
+    let clients: usize = clients.parse()?;
+    let deadline = Instant::now() + Duration::from_secs(seconds.parse()?);
+    let expected_kind = match kind.as_str() {
         "full" => HandshakeKind::Full,
         "resumed" => HandshakeKind::Resumed,
         other => return Err(format!("`{other}` is neither `full` nor `resumed`").into()),
     };
+
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let config = builder.dangerous().with_custom_certificate_verifier(Arc::new(Anyone)).with_no_client_auth();
-    let client = move |mut config: ClientConfig| {
-        // Each client has its own tickets, which other clients would otherwise consume.
-        config.resumption = match wanted {
-            HandshakeKind::Resumed => Resumption::in_memory_sessions(8),
-            _ => Resumption::disabled(),
-        };
-        std::thread::spawn(move || {
-            connect(address, &Arc::new(config), wanted, until).map_err(|error| error.to_string())
-        })
-    };
-    let clients: Vec<_> = (0..clients).map(|_| client(config.clone())).collect();
+    let config =
+        builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate)).with_no_client_auth();
+
+    let clients: Vec<_> =
+        (0..clients).map(|_| spawn_client(address, config.clone(), expected_kind, deadline)).collect();
     let mut handshakes = 0;
     for client in clients {
-        handshakes += client.join().expect("a client does not panic")?;
+        handshakes += client.join().expect("a client does not panic").map_err(|error| error as Box<dyn Error>)?;
     }
     println!("{handshakes}");
     Ok(())
+}
+
+fn spawn_client(
+    address: SocketAddr,
+    mut config: ClientConfig,
+    expected_kind: HandshakeKind,
+    deadline: Instant,
+) -> JoinHandle<Result<u64, ClientError>> {
+    // Each client has its own tickets, which other clients would otherwise consume.
+    config.resumption = match expected_kind {
+        HandshakeKind::Resumed => Resumption::in_memory_sessions(8),
+        _ => Resumption::disabled(),
+    };
+
+    std::thread::spawn(move || {
+        connect(address, &Arc::new(config), expected_kind, deadline).map_err(|error| error.to_string().into())
+    })
 }
 
 /// Connects repeatedly, and returns the number of handshakes of the requested kind.
 fn connect(
     address: SocketAddr,
     config: &Arc<ClientConfig>,
-    wanted: HandshakeKind,
-    until: Instant,
+    expected_kind: HandshakeKind,
+    deadline: Instant,
 ) -> Result<u64, Box<dyn Error>> {
     let mut count = 0;
     let mut response = Vec::new();
-    while Instant::now() < until {
+    while Instant::now() < deadline {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         let connection = ClientConnection::new(Arc::clone(config), ServerName::try_from("localhost")?)?;
         let mut stream = StreamOwned::new(connection, stream);
+
         stream.write_all(REQUEST)?;
         response.clear();
         stream.read_to_end(&mut response)?;
         if !response.starts_with(b"HTTP/1.1 200") {
             return Err("a request was not answered".into());
         }
-        count += u64::from(stream.conn.handshake_kind() == Some(wanted));
+        count += u64::from(stream.conn.handshake_kind() == Some(expected_kind));
     }
     Ok(count)
 }

@@ -11,13 +11,16 @@ use orca_bench::Client;
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [address, connections] = arguments.as_slice() else { return Err("usage: idle ADDRESS CONNECTIONS".into()) };
-    let (address, connections) = (address.parse()?, connections.parse()?);
+
+    let address = address.parse()?;
+    let connections = connections.parse()?;
     let mut clients = Vec::with_capacity(connections);
     for _ in 0..connections {
         let mut client = Client::connect(address, "bench")?;
         client.get("/1k")?;
         clients.push(client);
     }
+
     println!("ready");
     io::stdin().read_to_end(&mut Vec::new())?;
     Ok(())

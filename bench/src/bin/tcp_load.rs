@@ -39,6 +39,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let ["serve", port] = arguments.as_slice() else { return Err(USAGE.into()) };
         return Ok(serve(port.parse()?)?);
     };
+
     let address = target.to_socket_addrs()?.find(SocketAddr::is_ipv4).ok_or("the host has no IPv4 address")?;
     let duration = Duration::try_from_secs_f64(seconds.parse()?)?;
     let fields = match (*mode, rest) {
@@ -48,6 +49,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         ("paced", [rate]) => paced(address, duration, rate.parse()?),
         _ => return Err(USAGE.into()),
     };
+
     println!("{{{fields}}}");
     Ok(())
 }
@@ -118,13 +120,17 @@ fn round_trips(address: SocketAddr, duration: Duration) -> io::Result<String> {
     let mut stream = connect(address, TIMEOUT)?;
     stream.set_nodelay(true)?;
     (0..WARM_UP_ROUND_TRIPS).try_for_each(|_| round_trip(&mut stream, ECHO))?;
-    let (start, (processors, idle_before)) = (Instant::now(), idle_time()?);
+
+    let start = Instant::now();
+    let (processors, idle_before) = idle_time()?;
     let mut count = 0_u64;
     while start.elapsed() < duration {
         round_trip(&mut stream, ECHO)?;
         count += 1;
     }
-    let (seconds, (_, idle_after)) = (start.elapsed().as_secs_f64(), idle_time()?);
+
+    let seconds = start.elapsed().as_secs_f64();
+    let (_, idle_after) = idle_time()?;
     let cpu = seconds * processors - (idle_after - idle_before);
     Ok(format!(r#""count": {count}, "seconds": {seconds}, "cpu_seconds": {cpu}"#))
 }
@@ -132,7 +138,9 @@ fn round_trips(address: SocketAddr, duration: Duration) -> io::Result<String> {
 fn bulk(address: SocketAddr, duration: Duration) -> io::Result<String> {
     let mut stream = connect(address, TIMEOUT)?;
     stream.write_all(&[BULK; MESSAGE_BYTES])?;
-    let (start, mut block, mut bytes) = (Instant::now(), vec![0; BULK_BYTES], 0);
+    let start = Instant::now();
+    let mut block = vec![0; BULK_BYTES];
+    let mut bytes = 0;
     while start.elapsed() < duration {
         stream.read_exact(&mut block)?;
         bytes += BULK_BYTES;
@@ -143,30 +151,46 @@ fn bulk(address: SocketAddr, duration: Duration) -> io::Result<String> {
 /// Each thread uses all the consecutive ports in turn.
 fn connections(first: SocketAddr, duration: Duration, ports: u16) -> io::Result<String> {
     let start = Instant::now();
-    let client = |offset: usize| {
-        let ports = (first.port()..first.port().saturating_add(ports)).cycle().skip(offset);
-        let mut ports = ports.take_while(|_| start.elapsed() < duration);
-        ports.try_fold(0_u64, |count, port| request(SocketAddr::new(first.ip(), port), TIMEOUT).map(|()| count + 1))
-    };
+
     let count: io::Result<u64> = thread::scope(|scope| {
         let offsets = (0..THREADS).map(|index| index * usize::from(ports) / THREADS);
-        let clients: Vec<_> = offsets.map(|offset| scope.spawn(move || client(offset))).collect();
+        let clients: Vec<_> = offsets
+            .map(|offset| scope.spawn(move || request_repeatedly(first, ports, offset, start, duration)))
+            .collect();
         clients.into_iter().map(|client| client.join().expect("a client does not panic")).sum()
     });
     Ok(format!(r#""count": {}, "seconds": {}"#, count?, start.elapsed().as_secs_f64()))
 }
 
+/// Cycles through `ports` consecutive ports, starting at `offset`, until `duration` has passed since `start`. Returns the
+/// number of requests.
+fn request_repeatedly(
+    first: SocketAddr,
+    ports: u16,
+    offset: usize,
+    start: Instant,
+    duration: Duration,
+) -> io::Result<u64> {
+    let ports = (first.port()..first.port().saturating_add(ports)).cycle().skip(offset);
+    let mut ports = ports.take_while(|_| start.elapsed() < duration);
+    ports.try_fold(0_u64, |count, port| request(SocketAddr::new(first.ip(), port), TIMEOUT).map(|()| count + 1))
+}
+
 /// Makes one request at a time, at no more than `rate` per second.
 fn paced(address: SocketAddr, duration: Duration, rate: u32) -> String {
-    let (start, interval) = (Instant::now(), Duration::from_secs(1) / rate.max(1));
-    let (mut latencies, mut failures) = (Vec::new(), 0);
+    let start = Instant::now();
+    let interval = Duration::from_secs(1) / rate.max(1);
+    let mut latencies = Vec::new();
+    let mut failures = 0;
     while latencies.is_empty() || start.elapsed() < duration {
         let sent = Instant::now();
         failures += u32::from(request(address, PACED_TIMEOUT).is_err());
         latencies.push(sent.elapsed());
         thread::sleep(interval.saturating_sub(sent.elapsed()));
     }
+
     latencies.sort_unstable();
-    let (count, p99) = (latencies.len(), latencies[(latencies.len() * 99).div_ceil(100) - 1].as_secs_f64());
+    let count = latencies.len();
+    let p99 = latencies[(latencies.len() * 99).div_ceil(100) - 1].as_secs_f64();
     format!(r#""count": {count}, "failures": {failures}, "p99_seconds": {p99}"#)
 }

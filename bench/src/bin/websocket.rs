@@ -9,13 +9,13 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 /// The size of one read by the server.
-const PIECE_BYTES: usize = 64 << 10;
+const READ_BYTES: usize = 64 << 10;
 /// The key and its response are the example from RFC 6455, 1.3.
 const REQUEST: &str = "GET /ws HTTP/1.1\r\nHost: bench\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 const RESPONSE: &str = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
-const PLAIN: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+const PLAIN_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
 const HTTP_HEAD_BYTES_MAX: usize = 4096;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -23,8 +23,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     match arguments.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["serve", address] => serve(address.parse()?)?,
         ["load", address, connections, seconds, bytes] => {
-            let until = Instant::now() + Duration::from_secs(seconds.parse()?);
-            println!("{}", load(address.parse()?, connections.parse()?, until, bytes.parse()?)?);
+            let deadline = Instant::now() + Duration::from_secs(seconds.parse()?);
+            println!("{}", load(address.parse()?, connections.parse()?, deadline, bytes.parse()?)?);
         }
         _ => return Err("usage: websocket serve ADDRESS | websocket load ADDRESS CONNECTIONS SECONDS BYTES".into()),
     }
@@ -43,10 +43,11 @@ fn echo(mut stream: TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let head = read_head(&mut stream)?.to_ascii_lowercase();
     if !head.contains("upgrade: websocket") {
-        return stream.write_all(PLAIN.as_bytes());
+        return stream.write_all(PLAIN_RESPONSE.as_bytes());
     }
     stream.write_all(RESPONSE.as_bytes())?;
-    let mut bytes = vec![0; PIECE_BYTES];
+
+    let mut bytes = vec![0; READ_BYTES];
     loop {
         match stream.read(&mut bytes)? {
             0 => return Ok(()),
@@ -56,13 +57,13 @@ fn echo(mut stream: TcpStream) -> io::Result<()> {
 }
 
 /// Returns the number of round trips on all connections.
-fn load(address: SocketAddr, connections: usize, until: Instant, bytes: u16) -> io::Result<u64> {
-    let exchange = move || exchange(address, until, bytes);
-    let clients: Vec<_> = (0..connections).map(|_| std::thread::spawn(exchange)).collect();
+fn load(address: SocketAddr, connections: usize, deadline: Instant, bytes: u16) -> io::Result<u64> {
+    let clients: Vec<_> =
+        (0..connections).map(|_| std::thread::spawn(move || exchange(address, deadline, bytes))).collect();
     clients.into_iter().map(|client| client.join().expect("a client does not panic")).sum()
 }
 
-fn exchange(address: SocketAddr, until: Instant, bytes: u16) -> io::Result<u64> {
+fn exchange(address: SocketAddr, deadline: Instant, bytes: u16) -> io::Result<u64> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
     stream.write_all(REQUEST.as_bytes())?;
@@ -70,12 +71,13 @@ fn exchange(address: SocketAddr, until: Instant, bytes: u16) -> io::Result<u64> 
     if !head.starts_with("HTTP/1.1 101 ") {
         return Err(io::Error::other(format!("no upgrade: {head}")));
     }
+
     let frame = frame(bytes);
-    let mut back = vec![0; frame.len()];
+    let mut echoed = vec![0; frame.len()];
     let mut messages = 0;
-    while Instant::now() < until {
+    while Instant::now() < deadline {
         stream.write_all(&frame)?;
-        stream.read_exact(&mut back)?;
+        stream.read_exact(&mut echoed)?;
         messages += 1;
     }
     Ok(messages)

@@ -14,125 +14,134 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use orca_bench::{Client, Memory, Result, Server, distinct, hello};
+use orca_bench::{Client, Memory, Result, Server, hello_module, with_unique_digest};
 
 /// The delay between a deploy and the idle measurement: receipts are completed ten seconds after a deploy.
 const SETTLED_AFTER: Duration = Duration::from_secs(20);
 /// The duration of the idle measurement.
-const IDLE_LOOK: Duration = Duration::from_secs(30);
+const IDLE_PERIOD: Duration = Duration::from_secs(30);
 /// Deploys that change one service, of which the median is taken.
 const CHANGES: usize = 5;
 /// The interval between background requests.
-const REQUEST_EVERY: Duration = Duration::from_millis(5);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(5);
 /// How long background traffic is measured while nothing else happens.
-const QUIET_LOOK: Duration = Duration::from_secs(5);
+const BASELINE_PERIOD: Duration = Duration::from_secs(5);
 
 fn main() -> Result<()> {
     let mut arguments = std::env::args().skip(1);
     let orca = fs::canonicalize(arguments.next().ok_or("usage: weight ORCA [SERVICES] [MODULES] [MINUTES]")?)?;
     let mut number = |default| arguments.next().map_or(Ok(default), |text| text.parse());
-    let (services, modules, minutes) = (number(500)?, number(300)?, number(2)?);
+    let services = number(500)?;
+    let modules = number(300)?;
+    let minutes = number(2)?;
+
     let server = Server::start(orca, &format!("weight{}", std::process::id()))?;
-    let module = server.write("hello.wasm", &hello()?)?;
+    let module = server.write("hello.wasm", &hello_module()?)?;
 
     std::thread::sleep(SETTLED_AFTER);
-    row("idle server, CPU", &share(idle(&server)?), "–");
+    print_row("idle server, CPU", &format_cpu_share(idle_cpu_share(&server)?), "–");
     if services > 0 {
-        many(&server, &module, services, minutes)?;
+        measure_many_services(&server, &module, services, minutes)?;
     }
     if modules > 0 {
-        distinct_modules(&server, modules)?;
+        measure_distinct_modules(&server, modules)?;
     }
     Ok(())
 }
 
 /// One project with many services that share one module.
-fn many(server: &Server, module: &Path, services: usize, minutes: usize) -> Result<()> {
-    let text = |changed: Option<usize>, value: usize| {
-        let mut text = "project = \"many\"\n".to_owned();
-        for index in 0..services {
-            let value = if changed == Some(index) { value } else { 0 };
-            let _ = write!(
-                text,
-                "[[service]]\nname = \"s{index}\"\nmodule = {module:?}\ndomain = \"s{index}.many.test\"\n\
-                 routes = [\"/*\"]\n[service.env]\nVALUE = \"{value}\"\n"
-            );
-        }
-        text
-    };
-    server.write("many.toml", text(None, 0).as_bytes())?;
-    let deploy = || deploy(server, "many.toml");
-    let all = deploy()?;
-    row(&format!("deploy {services} services of one module"), &all.to_string(), "–");
+fn measure_many_services(server: &Server, module: &Path, services: usize, minutes: usize) -> Result<()> {
+    server.write("many.toml", project_toml(module, services, None, 0).as_bytes())?;
+    let cost = deploy(server, "many.toml")?;
+    print_row(&format!("deploy {services} services of one module"), &cost.to_string(), "–");
+
     std::thread::sleep(SETTLED_AFTER);
-    row(&format!("idle with {services} services, CPU"), &share(idle(server)?), "≤ 0.5 %");
-    let memory = || Memory::of(server.process.id());
-    row("then resident", &megabytes(memory()?.resident), "≤ 80 MB");
+    print_row(&format!("idle with {services} services, CPU"), &format_cpu_share(idle_cpu_share(server)?), "≤ 0.5 %");
+    print_row("then resident", &megabytes(Memory::of(server.process.id())?.resident), "≤ 80 MB");
     for minute in 1..=minutes {
         std::thread::sleep(Duration::from_secs(60));
-        let Memory { resident, anonymous, .. } = memory()?;
+        let Memory { resident, anonymous, .. } = Memory::of(server.process.id())?;
         let figure = format!("{}, {} of it written to", megabytes(resident), megabytes(anonymous));
-        row(&format!("{minute} min later"), &figure, "level");
+        print_row(&format!("{minute} min later"), &figure, "level");
     }
+
     let mut changes = Vec::new();
     for value in 1..=CHANGES {
-        server.write("many.toml", text(Some(services / 2), value).as_bytes())?;
-        changes.push(deploy()?);
-        // The receipt of each is completed before the next.
+        server.write("many.toml", project_toml(module, services, Some(services / 2), value).as_bytes())?;
+        changes.push(deploy(server, "many.toml")?);
+        // The receipt of each deploy is completed before the next one starts.
         std::thread::sleep(SETTLED_AFTER);
     }
-    row(&format!("one changed service among {services}"), &median(changes).to_string(), "≤ 0.15 s");
-    row("after that, resident", &megabytes(memory()?.resident), "≤ 80 MB");
+    print_row(&format!("one changed service among {services}"), &median(changes).to_string(), "≤ 0.15 s");
+    print_row("after that, resident", &megabytes(Memory::of(server.process.id())?.resident), "≤ 80 MB");
     Ok(())
 }
 
+/// The project with many services. The service with the index `changed` has `value` in its environment.
+fn project_toml(module: &Path, services: usize, changed: Option<usize>, value: usize) -> String {
+    let mut text = "project = \"many\"\n".to_owned();
+    for index in 0..services {
+        let value = if changed == Some(index) { value } else { 0 };
+        let _ = write!(
+            text,
+            "[[service]]\nname = \"s{index}\"\nmodule = {module:?}\ndomain = \"s{index}.many.test\"\n\
+             routes = [\"/*\"]\n[service.env]\nVALUE = \"{value}\"\n"
+        );
+    }
+    text
+}
+
 /// Deploys many new modules together while another service serves requests.
-fn distinct_modules(server: &Server, modules: usize) -> Result<()> {
-    let bytes = hello()?;
+fn measure_distinct_modules(server: &Server, modules: usize) -> Result<()> {
+    let bytes = hello_module()?;
     server.write("other.toml", b"project = \"other\"\n[[service]]\nname = \"web\"\nmodule = \"hello.wasm\"\ndomain = \"other.test\"\nroutes = [\"/*\"]\n")?;
     deploy(server, "other.toml")?;
+
     let mut text = "project = \"distinct\"\n".to_owned();
     for index in 0..modules {
-        server.write(&format!("m{index}.wasm"), &distinct(&bytes, index))?;
+        server.write(&format!("m{index}.wasm"), &with_unique_digest(&bytes, index))?;
         let _ = write!(
             text,
             "[[service]]\nname = \"m{index}\"\nmodule = \"m{index}.wasm\"\ndomain = \"m{index}.distinct.test\"\nroutes = [\"/*\"]\n"
         );
     }
     server.write("distinct.toml", text.as_bytes())?;
-    let quiet = AtomicBool::new(false);
-    let before = std::thread::scope(|scope| {
-        let looking = scope.spawn(|| ask(server, &quiet).map_err(|error| error.to_string()));
-        std::thread::sleep(QUIET_LOOK);
-        quiet.store(true, Ordering::Relaxed);
-        looking.join().expect("it does not panic")
+
+    let baseline_finished = AtomicBool::new(false);
+    let p99_before = std::thread::scope(|scope| {
+        let traffic = scope.spawn(|| measure_p99(server, &baseline_finished).map_err(|error| error.to_string()));
+        std::thread::sleep(BASELINE_PERIOD);
+        baseline_finished.store(true, Ordering::Relaxed);
+        traffic.join().expect("it does not panic")
     })?;
-    let over = AtomicBool::new(false);
-    let (took, meanwhile) = std::thread::scope(|scope| {
-        let looking = scope.spawn(|| ask(server, &over).map_err(|error| error.to_string()));
-        let took = deploy(server, "distinct.toml");
-        over.store(true, Ordering::Relaxed);
-        Ok::<_, Box<dyn std::error::Error>>((took?, looking.join().expect("it does not panic")?))
+
+    let is_finished = AtomicBool::new(false);
+    let (cost, p99_during) = std::thread::scope(|scope| {
+        let traffic = scope.spawn(|| measure_p99(server, &is_finished).map_err(|error| error.to_string()));
+        let cost = deploy(server, "distinct.toml");
+        is_finished.store(true, Ordering::Relaxed);
+        Ok::<_, Box<dyn std::error::Error>>((cost?, traffic.join().expect("it does not panic")?))
     })?;
-    row(&format!("deploy {modules} distinct modules"), &took.to_string(), "≤ 30 s");
-    let each = took.server.as_secs_f64() / modules as f64;
-    row("CPU of the server for each", &format!("{each:.3} s"), "≤ 0.12 s");
-    row("other traffic's p99 before", &format!("{before:.1?}"), "–");
-    row("meanwhile", &format!("{meanwhile:.1?}"), "≤ 3 x");
+
+    print_row(&format!("deploy {modules} distinct modules"), &cost.to_string(), "≤ 30 s");
+    let cpu_per_module = cost.server.as_secs_f64() / modules as f64;
+    print_row("CPU of the server for each", &format!("{cpu_per_module:.3} s"), "≤ 0.12 s");
+    print_row("other traffic's p99 before", &format!("{p99_before:.1?}"), "–");
+    print_row("meanwhile", &format!("{p99_during:.1?}"), "≤ 3 x");
     Ok(())
 }
 
 /// The 99th percentile of requests to another service, one after another at a steady pace.
-fn ask(server: &Server, over: &AtomicBool) -> Result<Duration> {
+fn measure_p99(server: &Server, is_finished: &AtomicBool) -> Result<Duration> {
     let mut client = Client::connect(server.proxy, "other.test")?;
     let mut times = Vec::new();
-    while !over.load(Ordering::Relaxed) {
-        let begin = Instant::now();
+    while !is_finished.load(Ordering::Relaxed) {
+        let started = Instant::now();
         if client.get("/")? != 200 {
             return Err("the other service did not answer with 200".into());
         }
-        times.push(begin.elapsed());
-        std::thread::sleep(REQUEST_EVERY);
+        times.push(started.elapsed());
+        std::thread::sleep(REQUEST_INTERVAL);
     }
     times.sort();
     Ok(times.get(times.len() * 99 / 100).copied().unwrap_or_default())
@@ -140,76 +149,85 @@ fn ask(server: &Server, over: &AtomicBool) -> Result<Duration> {
 
 /// The cost of a deploy: elapsed time, and CPU time of the client and the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Took {
+struct DeployCost {
     time: Duration,
     server: Duration,
     client: Duration,
 }
 
-impl std::fmt::Display for Took {
+impl std::fmt::Display for DeployCost {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Took { time, server, client } = self;
+        let DeployCost { time, server, client } = self;
         let [time, server, client] = [time, server, client].map(Duration::as_secs_f64);
         write!(f, "{time:.3} s; CPU {server:.2} s in the server, {client:.2} s in the client")
     }
 }
 
-fn deploy(server: &Server, file: &str) -> Result<Took> {
+fn deploy(server: &Server, file: &str) -> Result<DeployCost> {
     let file = server.directory.join(file).display().to_string();
-    let (of_server, of_client) = (used(server.process.id())?, waited_for()?);
-    let begin = Instant::now();
+    let server_before = process_tree_cpu(server.process.id())?;
+    let client_before = children_cpu()?;
+    let started = Instant::now();
     server.orca(&["deploy", "--yes", "--timeout", "10m", "--file", &file])?;
-    let time = begin.elapsed();
-    Ok(Took {
+    let time = started.elapsed();
+
+    Ok(DeployCost {
         time,
-        server: used(server.process.id())?.saturating_sub(of_server),
-        client: waited_for()?.saturating_sub(of_client),
+        server: process_tree_cpu(server.process.id())?.saturating_sub(server_before),
+        client: children_cpu()?.saturating_sub(client_before),
     })
 }
 
-fn median(mut all: Vec<Took>) -> Took {
-    all.sort();
-    all[all.len() / 2]
+fn median(mut costs: Vec<DeployCost>) -> DeployCost {
+    costs.sort();
+    costs[costs.len() / 2]
 }
 
 /// The share of a core that the server uses.
-fn idle(server: &Server) -> Result<f64> {
-    let before = used(server.process.id())?;
-    std::thread::sleep(IDLE_LOOK);
-    Ok(used(server.process.id())?.saturating_sub(before).as_secs_f64() / IDLE_LOOK.as_secs_f64())
+fn idle_cpu_share(server: &Server) -> Result<f64> {
+    let before = process_tree_cpu(server.process.id())?;
+    std::thread::sleep(IDLE_PERIOD);
+    Ok(process_tree_cpu(server.process.id())?.saturating_sub(before).as_secs_f64() / IDLE_PERIOD.as_secs_f64())
 }
 
 /// The CPU time of a process and its descendants, running or exited.
-fn used(process: u32) -> Result<Duration> {
-    let mut parents = HashMap::new();
+fn process_tree_cpu(process: u32) -> Result<Duration> {
+    let mut stats = HashMap::new();
     for entry in fs::read_dir("/proc")? {
         let Some(id) = entry?.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else { continue };
         // A process that is gone was reaped by its parent, whose total includes it.
         if let Ok(stat) = Stat::of(&id.to_string()) {
-            parents.insert(id, stat);
+            stats.insert(id, stat);
         }
     }
-    let is_ours = |mut id: u32| loop {
-        if id == process {
+
+    let tree = stats.iter().filter(|(id, _)| is_in_tree(**id, process, &stats));
+    Ok(tree.map(|(_, stat)| stat.own_cpu + stat.children_cpu).sum())
+}
+
+/// Whether the process `id` is `root` or one of its descendants.
+fn is_in_tree(mut id: u32, root: u32, stats: &HashMap<u32, Stat>) -> bool {
+    loop {
+        if id == root {
             return true;
         }
-        match parents.get(&id) {
+        match stats.get(&id) {
             Some(stat) if stat.parent != 0 => id = stat.parent,
             Some(_) | None => return false,
         }
-    };
-    Ok(parents.iter().filter(|(id, _)| is_ours(**id)).map(|(_, stat)| stat.own + stat.waited_for).sum())
+    }
 }
 
 /// The CPU time of this process's exited children.
-fn waited_for() -> Result<Duration> {
-    Ok(Stat::of("self")?.waited_for)
+fn children_cpu() -> Result<Duration> {
+    Ok(Stat::of("self")?.children_cpu)
 }
 
+/// A process's parent, its own CPU time and that of its reaped children, from `/proc/PID/stat`.
 struct Stat {
     parent: u32,
-    own: Duration,
-    waited_for: Duration,
+    own_cpu: Duration,
+    children_cpu: Duration,
 }
 
 impl Stat {
@@ -218,21 +236,25 @@ impl Stat {
         // The name in parentheses may hold spaces; what follows it does not.
         let (_, text) = text.rsplit_once(") ").ok_or("no name in stat")?;
         let fields: Vec<&str> = text.split(' ').collect();
-        // Ticks of a hundredth of a second, on every architecture.
-        let ticks = |at: usize| -> Result<Duration> {
-            let ticks: u64 = fields.get(at).ok_or("a field of stat is missing")?.parse()?;
-            Ok(Duration::from_millis(ticks * 10))
-        };
+
         let parent = fields.get(1).ok_or("a field of stat is missing")?.parse()?;
-        Ok(Stat { parent, own: ticks(11)? + ticks(12)?, waited_for: ticks(13)? + ticks(14)? })
+        let own_cpu = cpu_time(&fields, 11)? + cpu_time(&fields, 12)?;
+        let children_cpu = cpu_time(&fields, 13)? + cpu_time(&fields, 14)?;
+        Ok(Stat { parent, own_cpu, children_cpu })
     }
 }
 
-fn row(what: &str, figure: &str, goal: &str) {
-    println!("| {what} | {figure} | {goal} |");
+/// Parses a time in `/proc/PID/stat`. Its unit is a hundredth of a second on every architecture.
+fn cpu_time(fields: &[&str], index: usize) -> Result<Duration> {
+    let ticks: u64 = fields.get(index).ok_or("a field of stat is missing")?.parse()?;
+    Ok(Duration::from_millis(ticks * 10))
 }
 
-fn share(share: f64) -> String {
+fn print_row(label: &str, figure: &str, target: &str) {
+    println!("| {label} | {figure} | {target} |");
+}
+
+fn format_cpu_share(share: f64) -> String {
     format!("{:.2} % of a core", share * 100.0)
 }
 

@@ -76,6 +76,7 @@ fn redirect(socket: &impl Socket, is_recorded: impl Fn((&Peer, &Remote)) -> bool
     let (namespace, cookie) =
         unsafe { (bpf_get_netns_cookie(context.cast()), || bpf_get_socket_cookie(context.cast())) };
     let Some(replica) = direct::select(&Maps, namespace, cookie, requested) else { return PROCEED };
+
     let peer = Peer { socket: cookie(), replica };
     if !is_recorded((&peer, &requested)) {
         // If this fails, the application sees the replica's address.
@@ -164,7 +165,7 @@ impl Socket for V6 {
         let context = self.context();
         // SAFETY: the kernel gives the program a valid context.
         unsafe {
-            let word = |at: usize| (&raw const (*context).user_ip6[at]).read_volatile();
+            let word = |index: usize| (&raw const (*context).user_ip6[index]).read_volatile();
             if word(0) != 0 || word(1) != 0 || word(2) != 0xffff_u32.to_be() {
                 return None;
             }

@@ -23,12 +23,14 @@ pub fn guard(context: &XdpContext) -> Option<u32> {
         time = cached_now();
         time
     };
+
     let Route::Relayed(service, relay) = steady::route(&maps, &packet, true, now)? else {
         return Some(xdp_action::XDP_PASS);
     };
     if !forward::by_cached_hop(&raw, &packet, relay, time) {
         return None;
     }
+
     if let Some(service) = service {
         maps.count(service, &packet);
     }
@@ -40,6 +42,7 @@ pub fn ingress(context: &TcContext, enforces_limits: bool) -> Option<i32> {
     let raw = Raw::untagged(context)?;
     let packet = raw.parse_steady()?;
     let maps = Maps::without_packet();
+
     let port = match steady::local_port(&maps, &packet) {
         Some(port) => port,
         None => match steady::route(&maps, &packet, enforces_limits, cached_now)? {
@@ -54,6 +57,7 @@ pub fn ingress(context: &TcContext, enforces_limits: bool) -> Option<i32> {
             }
         },
     };
+
     let backend = steady::container(&maps, port, &packet)?;
     Maps::new(context).count(&port.service(), &packet);
     let port = Port { port: backend.endpoint.port.port, ..packet.port };
@@ -67,8 +71,9 @@ pub fn leave(context: &TcContext) -> Option<i32> {
     let raw = Raw::untagged(context)?;
     let packet = raw.parse_steady()?;
     let maps = Maps::without_packet();
+
     let front = match senders::front(&maps, &packet) {
-        Some(front) if maps.place(&packet.destination).is_beyond() => front,
+        Some(front) if maps.scope(&packet.destination).is_remote() => front,
         Some(_) => return Some(TC_ACT_UNSPEC),
         None => {
             let Some(front) = decide::leave(&maps, &packet) else { return Some(TC_ACT_UNSPEC) };
@@ -76,9 +81,11 @@ pub fn leave(context: &TcContext) -> Option<i32> {
             front
         }
     };
+
     if packet::length(context.skb.skb, Family::V4, &Packet { tcp: raw.steady_tcp(), ..packet }) > front.mtu {
         return Some(TC_ACT_UNSPEC);
     }
+
     let new = Packet { source: front.address, source_port: front.port.port, ..packet }.ends();
     let is_written = rewrite_steady(context, &raw, &packet, &new, false).is_ok();
     Some(if is_written { redirect(front.device) } else { TC_ACT_SHOT })

@@ -24,11 +24,11 @@ static NEXT_HOPS: PerCpuArray<NextHop> = PerCpuArray::with_max_entries(2 * NEXT_
 const NEXT_HOPS_PER_FAMILY: u32 = 256;
 /// A changed route or neighbour takes effect after this time, in the unit of [`relay`].
 const NEXT_HOP_LIFETIME: u32 = 100;
-/// Of linux/socket.h.
+/// From linux/socket.h.
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
-/// Where the answer has the hardware addresses: that of the device, and that of the next router or machine.
-const HARDWARE: usize = 52;
+/// The offset of the MAC addresses in the result of a route lookup: that of the device, then that of the next hop.
+const MAC_OFFSET: usize = 52;
 
 /// The result of a route lookup.
 #[repr(C)]
@@ -39,7 +39,7 @@ struct NextHop {
     device: u32,
     seen: u32,
     /// The destination and source MAC addresses, as in an Ethernet header.
-    hardware: [u16; 6],
+    mac_addresses: [u16; 6],
 }
 
 /// Rewrites the packet for transmission on the device that received it. Returns false and leaves it unchanged for tc if it
@@ -49,6 +49,7 @@ pub fn from_driver(context: &XdpContext, raw: &Raw, header: Header, packet: &Pac
     if relay.device != raw.device || header.part != Part::Whole {
         return false;
     }
+
     let Some(hop) = next_hop(header.family, relay) else { return false };
     let now = now();
     if !hop.is_for(header.family, relay, now) {
@@ -57,6 +58,7 @@ pub fn from_driver(context: &XdpContext, raw: &Raw, header: Header, packet: &Pac
         }
         hop.seen = now;
     }
+
     transmit(raw, header, packet, relay, hop)
 }
 
@@ -74,20 +76,20 @@ pub fn by_cached_hop(raw: &Raw, packet: &Packet, relay: &Relay, now: u32) -> boo
 fn next_hop(family: Family, relay: &Relay) -> Option<&'static mut NextHop> {
     let Address([_, network, _, host]) = &relay.ends.destination;
     // Each family has its own half, so that the last word identifies an IPv4 address.
-    let place = match family {
+    let index = match family {
         Family::V4 => hash::bucket(*host, NEXT_HOPS_PER_FAMILY),
         Family::V6 => hash::bucket(network ^ host, NEXT_HOPS_PER_FAMILY) + NEXT_HOPS_PER_FAMILY,
     };
     // SAFETY: the element belongs to this processor and lives as long as the program.
-    NEXT_HOPS.get_ptr_mut(place).map(|hop| unsafe { &mut *hop })
+    NEXT_HOPS.get_ptr_mut(index).map(|hop| unsafe { &mut *hop })
 }
 
 impl NextHop {
     #[inline(always)]
     fn is_for(&self, family: Family, relay: &Relay, now: u32) -> bool {
-        let is_same = |one: &Address, other: &Address| match family {
-            Family::V4 => one.0[3] == other.0[3],
-            Family::V6 => one.is(other),
+        let is_same = |left: &Address, right: &Address| match family {
+            Family::V4 => left.0[3] == right.0[3],
+            Family::V6 => left.is(right),
         };
         self.device == relay.device
             && is_same(&self.destination, &relay.ends.destination)
@@ -101,9 +103,9 @@ fn transmit(raw: &Raw, header: Header, packet: &Packet, relay: &Relay, hop: &Nex
     if !replace_in_driver(raw, header, packet, &relay.ends) {
         return false;
     }
-    for (at, word) in hop.hardware.iter().enumerate() {
+    for (index, word) in hop.mac_addresses.iter().enumerate() {
         // SAFETY: a reference is valid for reads. A plain copy could become a call of `memmove`.
-        raw.put(2 * at, unsafe { core::ptr::read_volatile(word) });
+        raw.put(2 * index, unsafe { core::ptr::read_volatile(word) });
     }
     true
 }
@@ -120,6 +122,7 @@ fn look_up(context: &XdpContext, family: Family, relay: &Relay, hop: &mut NextHo
         }
         route.assume_init_mut()
     };
+
     route.ifindex = relay.device;
     route.l4_protocol = relay.ends.port.protocol;
     match family {
@@ -134,15 +137,18 @@ fn look_up(context: &XdpContext, family: Family, relay: &Relay, hop: &mut NextHo
             route.__bindgen_anon_4.ipv6_dst = relay.ends.destination.load().0;
         }
     }
+
     // SAFETY: the context is the one that the program was given, and the kernel writes no more than the size that is given.
-    let found = unsafe { bpf_fib_lookup(context.as_ptr(), &raw mut *route, size_of::<Route>() as i32, 0) };
-    if found != i64::from(BPF_FIB_LKUP_RET_SUCCESS) || route.ifindex != relay.device {
+    let result = unsafe { bpf_fib_lookup(context.as_ptr(), &raw mut *route, size_of::<Route>() as i32, 0) };
+    if result != i64::from(BPF_FIB_LKUP_RET_SUCCESS) || route.ifindex != relay.device {
         return false;
     }
-    // SAFETY: the place is inside the structure, and aligned for numbers of two bytes.
-    let word =
-        |at: usize| unsafe { (&raw const *route).cast::<u8>().add(HARDWARE + 2 * at).cast::<u16>().read_volatile() };
-    hop.hardware = [word(3), word(4), word(5), word(0), word(1), word(2)];
+
+    // SAFETY: the offset is inside the structure, and aligned for 16-bit integers.
+    let word = |index: usize| unsafe {
+        (&raw const *route).cast::<u8>().add(MAC_OFFSET + 2 * index).cast::<u16>().read_volatile()
+    };
+    hop.mac_addresses = [word(3), word(4), word(5), word(0), word(1), word(2)];
     hop.source = relay.ends.source.load();
     hop.destination = relay.ends.destination.load();
     hop.device = relay.device;
@@ -150,4 +156,4 @@ fn look_up(context: &XdpContext, family: Family, relay: &Relay, hop: &mut NextHo
 }
 
 const _: () =
-    assert!(core::mem::offset_of!(Route, smac) == HARDWARE && core::mem::offset_of!(Route, dmac) == HARDWARE + 6);
+    assert!(core::mem::offset_of!(Route, smac) == MAC_OFFSET && core::mem::offset_of!(Route, dmac) == MAC_OFFSET + 6);

@@ -35,9 +35,11 @@ pub fn steer(context: SkLookupContext) -> u32 {
             (&raw const (*packet).local_port).read_volatile() as u16,
         )
     };
+
     if family != AF_INET || !RANGE.get(0).is_some_and(|[first, last]| (*first..=*last).contains(&address)) {
         return SK_PASS;
     }
+
     let Some(listener) = listener(address, port).or_else(|| listener(address, ANY_PORT)) else { return SK_DROP };
     let socket = lookup::socket(listener, protocol == IPPROTO_UDP);
     match SOCKETS.redirect_sk_lookup(&context, socket, BPF_SK_LOOKUP_F_REPLACE.into()) {

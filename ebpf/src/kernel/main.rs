@@ -1,4 +1,4 @@
-//! The programs that run in the kernel. They read packets, ask [`orca_ebpf::decide`], and carry out what it says.
+//! The XDP and tc programs for exposed ports. They parse packets and execute the decisions of [`orca_ebpf::decide`].
 //!
 //! Each program is one function. The verifier adds up the stack frames of a call chain, and before Linux 6.9 it rounds each
 //! frame up to 32 bytes, so a single call can exceed the limit of 512. `cargo xtask ebpf` fails on any call, including those
@@ -29,10 +29,10 @@ use orca_ebpf::{Family, Port, Relay, Service, relay};
 
 use packet::{HEADERS_MAX, Header, ICMP, ICMP_V6, IPV4, IPV6, Raw};
 use redirect::{deliver, redirect};
-use rewrite::{clamp_mss, hop, rewrite};
+use rewrite::{clamp_mss, decrement_ttl, rewrite};
 use tables::{Maps, now};
 
-/// Of linux/if_packet.h.
+/// From linux/if_packet.h.
 const PACKET_HOST: u32 = 0;
 
 /// In the driver of an external device: enforces the limits, and relays packets that leave through the same device. All
@@ -69,10 +69,10 @@ pub fn guard_and_enter(context: TcContext) -> i32 {
 #[classifier]
 #[inline(always)]
 pub fn limit(context: TcContext) -> i32 {
-    if !is_ours(&context) {
+    if !is_addressed_to_host(&context) {
         return TC_ACT_UNSPEC;
     }
-    let Some(raw) = raw(&context, HEADERS_MAX) else { return TC_ACT_UNSPEC };
+    let Some(raw) = pull_headers(&context, HEADERS_MAX) else { return TC_ACT_UNSPEC };
     match raw.ether_type() {
         IPV4 => limit_family::<false>(&context, &raw),
         IPV6 => limit_family::<true>(&context, &raw),
@@ -87,7 +87,7 @@ pub fn leave(context: TcContext) -> i32 {
     if let Some(verdict) = fast::leave(&context) {
         return verdict;
     }
-    let Some(raw) = raw(&context, HEADERS_MAX) else { return TC_ACT_UNSPEC };
+    let Some(raw) = pull_headers(&context, HEADERS_MAX) else { return TC_ACT_UNSPEC };
     match raw.ether_type() {
         IPV4 => leave_family::<false>(&context, &raw),
         IPV6 => leave_family::<true>(&context, &raw),
@@ -118,27 +118,30 @@ const fn family(is_v6: bool) -> Family {
 fn guard_family<const IS_V6: bool>(context: &XdpContext, raw: &Raw) -> u32 {
     let Some((packet, header)) = raw.parse(family(IS_V6)) else { return xdp_action::XDP_PASS };
     let maps = Maps::of_frame(raw.end - raw.start);
-    let may_go_on = header.may_go_on();
-    let (service, relay) = match decide::answer(&maps, &packet, now).filter(|_| may_go_on) {
+    let can_forward = header.can_forward();
+
+    let (service, relay) = match decide::route_reply(&maps, &packet, now).filter(|_| can_forward) {
         Some(relay) => (None, relay),
         None => {
             let Some(service) = decide::service(&maps, &packet) else { return xdp_action::XDP_PASS };
-            if is_refused(&maps, service, &packet) {
+            if must_drop(&maps, service, &packet) {
                 return xdp_action::XDP_DROP;
             }
-            if !may_go_on {
+            if !can_forward {
                 return xdp_action::XDP_PASS;
             }
-            match decide::pass_on(&maps, service, &packet, now) {
+            match decide::relay_to_node(&maps, service, &packet, now) {
                 Some(relay) => (Some(service), relay),
                 None => return xdp_action::XDP_PASS,
             }
         }
     };
+
     // Both directions use one device and therefore one MTU, so the MSS is not clamped.
     if !forward::from_driver(context, raw, header, &packet, relay) {
         return xdp_action::XDP_PASS;
     }
+
     if let Some(service) = service {
         maps.count(service, &packet);
     }
@@ -150,7 +153,7 @@ fn limit_family<const IS_V6: bool>(context: &TcContext, raw: &Raw) -> i32 {
     let Some((packet, _)) = raw.parse(family(IS_V6)) else { return TC_ACT_UNSPEC };
     let maps = Maps::new(context);
     match decide::service(&maps, &packet) {
-        Some(service) if is_refused(&maps, service, &packet) => TC_ACT_SHOT,
+        Some(service) if must_drop(&maps, service, &packet) => TC_ACT_SHOT,
         _ => TC_ACT_UNSPEC,
     }
 }
@@ -160,11 +163,13 @@ fn leave_family<const IS_V6: bool>(context: &TcContext, raw: &Raw) -> i32 {
     let Some((packet, header)) = raw.parse(family(IS_V6)) else { return TC_ACT_UNSPEC };
     let maps = Maps::new(context);
     let Some(front) = decide::leave(&maps, &packet) else { return TC_ACT_UNSPEC };
+
     // The host reports the MTU to the container.
     if packet::length(context.skb.skb, header.family, &packet) > front.mtu {
         packet::release_fragments(&packet, header);
         return TC_ACT_UNSPEC;
     }
+
     let device = front.device;
     let new = Packet { source: front.address, source_port: front.port.port, ..packet }.ends();
     if rewrite(context, header, &packet, &new).is_err() {
@@ -174,7 +179,7 @@ fn leave_family<const IS_V6: bool>(context: &TcContext, raw: &Raw) -> i32 {
 }
 
 #[inline(always)]
-fn is_refused(maps: &Maps, service: &Service, packet: &Packet) -> bool {
+fn must_drop(maps: &Maps, service: &Service, packet: &Packet) -> bool {
     // SAFETY: the helper only reads a clock.
     let now = || unsafe { bpf_ktime_get_coarse_ns() };
     decide::guard(maps, service, packet, now).is_some()
@@ -182,13 +187,14 @@ fn is_refused(maps: &Maps, service: &Service, packet: &Packet) -> bool {
 
 #[inline(always)]
 fn ingress<const LIMITS: bool>(context: &TcContext) -> i32 {
-    if !is_ours(context) {
+    if !is_addressed_to_host(context) {
         return TC_ACT_UNSPEC;
     }
     if let Some(verdict) = fast::ingress(context, LIMITS) {
         return verdict;
     }
-    let Some(raw) = raw(context, HEADERS_MAX) else { return TC_ACT_UNSPEC };
+
+    let Some(raw) = pull_headers(context, HEADERS_MAX) else { return TC_ACT_UNSPEC };
     match raw.ether_type() {
         IPV4 if raw.protocol(Family::V4) != ICMP => ingress_family::<LIMITS, false>(context, &raw),
         IPV6 if raw.protocol(Family::V6) != ICMP_V6 => ingress_family::<LIMITS, true>(context, &raw),
@@ -201,20 +207,25 @@ fn ingress<const LIMITS: bool>(context: &TcContext) -> i32 {
 fn ingress_family<const LIMITS: bool, const IS_V6: bool>(context: &TcContext, raw: &Raw) -> i32 {
     let Some((packet, header)) = raw.parse(family(IS_V6)) else { return TC_ACT_UNSPEC };
     let maps = Maps::new(context);
-    let may_go_on = header.may_go_on();
-    if let Some(relay) = decide::answer(&maps, &packet, now).filter(|_| may_go_on) {
-        return send_on(context, &maps, header, &packet, relay);
+    let can_forward = header.can_forward();
+
+    if let Some(relay) = decide::route_reply(&maps, &packet, now).filter(|_| can_forward) {
+        return relay_packet(context, &maps, header, &packet, relay);
     }
+
     let Some(service) = decide::service(&maps, &packet) else { return TC_ACT_UNSPEC };
-    if LIMITS && is_refused(&maps, service, &packet) {
+    if LIMITS && must_drop(&maps, service, &packet) {
         return TC_ACT_SHOT;
     }
-    if may_go_on && let Some(relay) = decide::pass_on(&maps, service, &packet, now) {
+
+    if can_forward && let Some(relay) = decide::relay_to_node(&maps, service, &packet, now) {
         maps.count(service, &packet);
-        return send_on(context, &maps, header, &packet, relay);
+        return relay_packet(context, &maps, header, &packet, relay);
     }
+
     let Some(backend) = decide::enter(&maps, service, &packet, now) else { return TC_ACT_UNSPEC };
-    let (device, endpoint) = (backend.device, backend.endpoint);
+    let device = backend.device;
+    let endpoint = backend.endpoint;
     let port = Port { port: endpoint.port.port, ..packet.port };
     let new = Packet { destination: endpoint.address, port, ..packet }.ends();
     if rewrite(context, header, &packet, &new).is_err() {
@@ -226,18 +237,21 @@ fn ingress_family<const LIMITS: bool, const IS_V6: bool>(context: &TcContext, ra
 /// Forwards an ICMP error to the container, client or node that sent the quoted packet.
 #[inline(always)]
 fn ingress_error(context: &TcContext) -> i32 {
-    let Some(raw) = raw(context, error::HEADERS_MAX) else { return TC_ACT_UNSPEC };
+    let Some(raw) = pull_headers(context, error::HEADERS_MAX) else { return TC_ACT_UNSPEC };
     let Some((packet, header)) = error::parse(&raw) else { return TC_ACT_UNSPEC };
     let maps = Maps::new(context);
-    if let Some(relay) = relay::error(&maps, &packet, now) {
-        return match error::send_on(context, header, &packet, &relay.ends) {
+
+    if let Some(relay) = relay::route_error(&maps, &packet, now) {
+        return match error::relay_packet(context, header, &packet, &relay.ends) {
             Ok(()) => redirect(relay.device),
             Err(_) => TC_ACT_SHOT,
         };
     }
+
     let Some(service) = decide::service(&maps, &packet) else { return TC_ACT_UNSPEC };
     let Some(backend) = decide::enter(&maps, service, &packet, now) else { return TC_ACT_UNSPEC };
-    let (device, endpoint) = (backend.device, backend.endpoint);
+    let device = backend.device;
+    let endpoint = backend.endpoint;
     if error::rewrite(context, header, &packet, &endpoint).is_err() {
         return TC_ACT_SHOT;
     }
@@ -246,11 +260,12 @@ fn ingress_error(context: &TcContext) -> i32 {
 
 /// Relays a packet to another node, or from there to the client.
 #[inline(always)]
-fn send_on(context: &TcContext, maps: &Maps, mut header: Header, packet: &Packet, relay: &Relay) -> i32 {
+fn relay_packet(context: &TcContext, maps: &Maps, mut header: Header, packet: &Packet, relay: &Relay) -> i32 {
     let device = relay.device;
-    if hop(context, &mut header).is_err() || rewrite(context, header, packet, &relay.ends).is_err() {
+    if decrement_ttl(context, &mut header).is_err() || rewrite(context, header, packet, &relay.ends).is_err() {
         return TC_ACT_SHOT;
     }
+
     // Neither end knows the MTU between the two nodes.
     if packet.may_have_mss()
         && let Some(node) = maps.backend(relay.backend as Index)
@@ -261,21 +276,21 @@ fn send_on(context: &TcContext, maps: &Maps, mut header: Header, packet: &Packet
     redirect(device)
 }
 
-/// Whether a packet was sent to this machine's hardware address. A device that listens to everything sees others too.
+/// Whether a packet was sent to this machine's MAC address. A device in promiscuous mode also receives other packets.
 #[inline(always)]
-fn is_ours(context: &TcContext) -> bool {
+fn is_addressed_to_host(context: &TcContext) -> bool {
     // SAFETY: the kernel gives the program a valid context.
     unsafe { (*context.skb.skb).pkt_type == PACKET_HOST }
 }
 
 /// A packet without a VLAN tag. Its first `length` bytes can be read, if it has that many.
 #[inline(always)]
-fn raw(context: &TcContext, length: usize) -> Option<Raw> {
+fn pull_headers(context: &TcContext, length: usize) -> Option<Raw> {
     let raw = Raw::untagged(context)?;
     if raw.has(length) || raw.end - raw.start == context.len() as usize {
         return Some(raw);
     }
-    // Part of the headers is still where the device put it.
+    // Part of the headers is outside the linear area of the buffer.
     context.pull_data(context.len().min(length as u32)).ok()?;
     Some(Raw { start: context.data(), end: context.data_end(), ..raw })
 }
@@ -283,6 +298,6 @@ fn raw(context: &TcContext, length: usize) -> Option<Raw> {
 #[cfg(target_arch = "bpf")]
 #[panic_handler]
 fn panic(_: &core::panic::PanicInfo<'_>) -> ! {
-    // The kernel accepts no program that could come here, so the compiler has removed every way to it.
+    // The verifier accepts no program that can reach this, so the compiler has removed every path to it.
     loop {}
 }

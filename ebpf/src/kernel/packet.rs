@@ -20,16 +20,16 @@ const FRAGMENT_LENGTH: usize = 8;
 /// Ethernet, IPv6, a fragment header and UDP. This also covers TCP up to its flags.
 pub const HEADERS_MAX: usize = ETHERNET + 40 + FRAGMENT_LENGTH + 8;
 
-/// What is needed to write into a packet.
+/// The fields of the IP header that are needed to rewrite a packet.
 #[derive(Clone, Copy)]
 pub struct Header {
     pub family: Family,
     pub part: Part,
     /// The identifier of a fragmented datagram.
     pub id: u32,
-    /// Of the IP header; IPv6 has none.
+    /// The checksum of the IP header; IPv6 has none.
     pub checksum: u16,
-    /// How many routers it may still pass, and what stands beside it in the header, as a packet has them.
+    /// The 16-bit word of the header that contains the TTL or hop limit, in network order.
     pub hops: u16,
 }
 
@@ -40,13 +40,13 @@ impl Header {
         Header { family: Family::V4, part: Part::Whole, id: 0, checksum: raw.at(24), hops: raw.at(22) }
     }
 
-    /// Whether a router would pass it on.
+    /// Whether the TTL or hop limit allows another hop.
     #[inline(always)]
-    pub fn may_go_on(&self) -> bool {
-        self.hops.to_ne_bytes()[hops_at(self.family)] > 1
+    pub fn can_forward(&self) -> bool {
+        self.hops.to_ne_bytes()[hop_limit_index(self.family)] > 1
     }
 
-    /// [`Header::hops`] behind a router.
+    /// The value of [`Header::hops`] after the TTL or hop limit is decremented.
     #[inline(always)]
     pub fn hops_after(&self) -> u16 {
         let [a, b] = self.hops.to_ne_bytes();
@@ -57,15 +57,16 @@ impl Header {
     }
 }
 
+/// The index of the TTL or hop limit among the two bytes of [`Header::hops`].
 #[inline(always)]
-const fn hops_at(family: Family) -> usize {
+const fn hop_limit_index(family: Family) -> usize {
     match family {
         Family::V4 => 0,
         Family::V6 => 1,
     }
 }
 
-/// Where TCP or UDP begins.
+/// The offset of the TCP or UDP header.
 #[inline(always)]
 pub const fn payload(family: Family) -> usize {
     match family {
@@ -74,7 +75,7 @@ pub const fn payload(family: Family) -> usize {
     }
 }
 
-/// Where UDP begins in a first fragment.
+/// The offset of the UDP header in a first fragment.
 #[inline(always)]
 pub const fn fragment_payload(family: Family) -> usize {
     match family {
@@ -128,15 +129,15 @@ impl Raw {
         self.start + length <= self.end
     }
 
-    /// Bytes at a place that was checked by [`Raw::has`].
+    /// Reads a value at an offset that was checked with [`Raw::has`].
     #[inline(always)]
     pub fn at<T: Copy>(&self, offset: usize) -> T {
-        // SAFETY: the kernel refuses to load the program unless the place is inside the packet. It also refuses reads that
-        // are not aligned, on processors where that matters.
+        // SAFETY: the kernel refuses to load the program unless the offset is inside the packet. It also refuses reads
+        // that are not aligned, on processors where that matters.
         unsafe { *((self.start + offset) as *const T) }
     }
 
-    /// Writes there.
+    /// Writes a value at an offset that was checked with [`Raw::has`].
     #[inline(always)]
     pub fn put<T: Copy>(&self, offset: usize, value: T) {
         // SAFETY: as for reading.
@@ -161,8 +162,8 @@ impl Raw {
     /// Parses a packet for [`orca_ebpf::steady`]: well-formed, routable IPv4 TCP that neither opens nor closes a connection.
     #[inline(always)]
     pub fn parse_steady(&self) -> Option<Packet> {
-        let at = payload(Family::V4);
-        if !self.has(at + 20)
+        let transport = payload(Family::V4);
+        if !self.has(transport + 20)
             || self.at::<u16>(12) != IPV4.to_be()
             || self.protocol(Family::V4) != Protocol::Tcp.number()
             || self.at::<u8>(14) != 0x45
@@ -171,16 +172,21 @@ impl Raw {
         {
             return None;
         }
+
         let packet = Packet {
             source: Address::v4(self.at(26)),
             destination: Address::v4(self.at(30)),
-            source_port: self.at(at),
-            port: Port { port: self.at(at + 2), protocol: Protocol::Tcp.number(), version: Family::V4.version() },
+            source_port: self.at(transport),
+            port: Port {
+                port: self.at(transport + 2),
+                protocol: Protocol::Tcp.number(),
+                version: Family::V4.version(),
+            },
             tcp: self.steady_tcp(),
             device: self.device,
         };
         // With constant flags, the compiler removes all later tests of them.
-        if packet.is_steady() { Some(Packet { tcp: Packet::ANSWER, ..packet }) } else { None }
+        if packet.is_steady() { Some(Packet { tcp: Packet::PLAIN_ACK, ..packet }) } else { None }
     }
 
     /// The actual [`Packet::tcp`] of such a packet.
@@ -192,10 +198,11 @@ impl Raw {
     /// The family must match [`Raw::ether_type`].
     #[inline(always)]
     pub fn parse(&self, family: Family) -> Option<(Packet, Header)> {
-        let at = payload(family);
-        if !self.has(at) {
+        let transport = payload(family);
+        if !self.has(transport) {
             return None;
         }
+
         let protocol = self.protocol(family);
         let (source, destination, checksum, hops, is_fragment) = match family {
             Family::V4 => {
@@ -218,31 +225,34 @@ impl Raw {
                 (source, destination, 0, self.at::<u16>(20), protocol == FRAGMENT)
             }
         };
+
         let mut header = Header { family, part: Part::Whole, id: 0, checksum, hops };
         let port = Port { port: 0, protocol, version: family.version() };
         let mut packet = Packet { source, destination, source_port: 0, port, tcp: 0, device: self.device };
         if is_fragment {
             return if self.parse_fragment(&mut packet, &mut header) { Some((packet, header)) } else { None };
         }
+
         if protocol == Protocol::Tcp.number() {
-            if !self.has(at + 14) {
+            if !self.has(transport + 14) {
                 return None;
             }
-            packet.tcp = u16::from_be(self.at(at + 12));
-        } else if protocol != Protocol::Udp.number() || !self.has(at + 8) {
+            packet.tcp = u16::from_be(self.at(transport + 12));
+        } else if protocol != Protocol::Udp.number() || !self.has(transport + 8) {
             return None;
         }
-        (packet.source_port, packet.port.port) = (self.at(at), self.at(at + 2));
+        (packet.source_port, packet.port.port) = (self.at(transport), self.at(transport + 2));
         Some((packet, header))
     }
 
     /// Completes the packet and its header. Returns false if it is not UDP or its ports are unknown.
     #[inline(always)]
     fn parse_fragment(&self, packet: &mut Packet, header: &mut Header) -> bool {
-        let at = fragment_payload(header.family);
-        if !self.has(at) {
+        let transport = fragment_payload(header.family);
+        if !self.has(transport) {
             return false;
         }
+
         let (protocol, id, offset) = match header.family {
             Family::V4 => {
                 (packet.port.protocol, u32::from(self.at::<u16>(18)), self.at::<u16>(20) & 0x1fff_u16.to_be())
@@ -252,19 +262,21 @@ impl Raw {
         if protocol != Protocol::Udp.number() {
             return false;
         }
+
         (packet.port.protocol, header.id) = (protocol, id);
         let datagram = Datagram { source: packet.source, destination: packet.destination, id };
         if offset == 0 {
-            if !self.has(at + 8) {
+            if !self.has(transport + 8) {
                 return false;
             }
-            let ports = Ports { source: self.at(at), destination: self.at(at + 2), seen: now() };
+            let ports = Ports { source: self.at(transport), destination: self.at(transport + 2), seen: now() };
             (packet.source_port, packet.port.port, header.part) = (ports.source, ports.destination, Part::First);
             // Datagrams for other ports are recorded too, to replace an earlier entry with the same identifier. If this
             // fails, the datagram is lost.
             let _ = FRAGMENTS.insert(datagram, ports, 0);
             return true;
         }
+
         // SAFETY: an evicted element may be reused at once, but it consists of integers.
         let Some(ports) = (unsafe { FRAGMENTS.get(datagram) }) else { return false };
         (packet.source_port, packet.port.port, header.part) = (ports.source, ports.destination, Part::Later);
@@ -281,7 +293,7 @@ pub fn release_fragments(packet: &Packet, header: Header) {
     }
 }
 
-/// How long a packet is on the wire, without its Ethernet header. One that will be cut into segments is as long as they.
+/// The length of a packet on the wire, without its Ethernet header. For a GSO packet, it is the length of one segment.
 #[inline(always)]
 pub fn length(skb: *mut __sk_buff, family: Family, packet: &Packet) -> u32 {
     // SAFETY: the kernel gives the program a valid context.

@@ -12,11 +12,11 @@ static SENDERS: Array<Sender> = Array::with_max_entries(SENDERS_MAX, 0);
 
 const SENDERS_MAX: u32 = 16_384;
 
-/// The fields are written separately, so that a new `backend` cannot undo `has_others`.
+/// The fields are written separately, so that a new `backend` cannot undo `has_other_frontends`.
 #[repr(C)]
 struct Sender {
     backend: u32,
-    /// Set for good once a container with this hash has a client on another frontend than its default.
+    /// Set permanently once a container with this hash has a client on another frontend than its default.
     has_others: u32,
 }
 
@@ -30,7 +30,7 @@ fn entry(address: &Address, port: u16) -> Option<*mut Sender> {
 pub fn front<'a>(tables: &'a impl Tables, reply: &Packet) -> Option<&'a Front> {
     // SAFETY: an element of an array lives as long as the program, and consists of integers.
     let sender = unsafe { &*entry(&reply.source, reply.source_port)? };
-    if sender.has_others == 0 { steady::sender_front(tables, sender.backend as Index, reply) } else { None }
+    if sender.has_others == 0 { steady::sender_frontend(tables, sender.backend as Index, reply) } else { None }
 }
 
 /// Records the sender of an IPv4 TCP reply. The caller has looked it up in the table of frontends.

@@ -1,4 +1,4 @@
-//! The tables, as [`orca_ebpf::decide`] asks for them. The loader finds them by their names.
+//! The maps that [`orca_ebpf::decide`] uses. The loader finds and pins them by name, so they cannot be renamed.
 
 use core::mem::MaybeUninit;
 
@@ -13,12 +13,12 @@ use orca_ebpf::decide::{Packet, Tables};
 use orca_ebpf::fragment::{DATAGRAMS_MAX, Datagram, Ports};
 use orca_ebpf::gcra::{self, Cells};
 use orca_ebpf::maglev::{Index, SLOTS, Slot};
-use orca_ebpf::relay::{self, List, Relays};
+use orca_ebpf::relay::{self, RelayTable, Relays};
 use orca_ebpf::spread::{self, Shares};
 use orca_ebpf::steady::{self, LocalPort, Shortcuts};
 use orca_ebpf::{
-    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Backend, Counts, DISTANT_WORDS, EXPOSED_WORDS, Endpoint, Ends,
-    FLEETING_MAX, Flow, Front, Inner, PLACES_MAX, Place, Plain, Port, RELAYED_MAX, RINGS_MAX, Reason, Relay,
+    ALLOWED_MAX, Address, AddressScope, Allowed, BACKENDS_MAX, Backend, Counts, DISTANT_WORDS, EXPOSED_WORDS, Endpoint,
+    Ends, FLEETING_MAX, Flow, Front, Inner, PLACES_MAX, Plain, Port, RELAYED_MAX, RINGS_MAX, Reason, Relay,
     SERVICES_MAX, Service, TRACKED_MAX, UDP_FLOWS_MAX, UdpFlow, Usual,
 };
 
@@ -26,7 +26,7 @@ use crate::senders;
 
 #[map]
 static SERVICES: HashMap<Port, Service> = HashMap::with_max_entries(SERVICES_MAX, 0);
-/// Most packets are for none of them, which a bit tells sooner.
+/// A bitmap of the exposed ports. Most packets are for other ports, and testing a bit is faster than a hash lookup.
 #[map]
 static EXPOSED: Array<u64> = Array::with_max_entries(EXPOSED_WORDS, 0);
 #[map]
@@ -35,27 +35,34 @@ static LOCAL_PORTS: Array<LocalPort> = Array::with_max_entries(steady::PORTS_MAX
 static RINGS: Array<[Slot; SLOTS]> = Array::with_max_entries(RINGS_MAX, 0);
 #[map]
 static BACKENDS: Array<Backend> = Array::with_max_entries(BACKENDS_MAX, 0);
+/// The default frontend of each container.
 #[map]
 static FRONTS: HashMap<Endpoint, Usual> = HashMap::with_max_entries(BACKENDS_MAX, 0);
+/// The [`AddressScope`] of each prefix that is not external.
 #[map]
 static PLACES: LpmTrie<Address, u32> = LpmTrie::with_max_entries(PLACES_MAX, 0);
 #[map]
 static ALLOWED: LpmTrie<Allowed, u32> = LpmTrie::with_max_entries(ALLOWED_MAX, 0);
 #[map]
 static TRACKED: LruHashMap<Flow, u32> = LruHashMap::with_max_entries(TRACKED_MAX, 0);
+/// The frontends of the clients that do not use a container's default frontend.
 #[map]
 static OTHER_FRONTS: LruHashMap<Inner, Front> = LruHashMap::with_max_entries(TRACKED_MAX, 0);
+/// The relayed connections in [`RelayTable::Established`].
 #[map]
 static RELAYED: HashMap<Ends, Relay> = HashMap::with_max_entries(RELAYED_MAX, BPF_F_NO_PREALLOC);
+/// The relayed connections in [`RelayTable::Transient`].
 #[map]
 static FLEETING: LruHashMap<Ends, Relay> = LruHashMap::with_max_entries(FLEETING_MAX, 0);
-/// Since when other nodes do not answer, by their places in the table of backends.
+/// The time since which each other node is unreachable, by backend index; 0 if it is reachable.
 #[map]
 static SILENT: Array<u32> = Array::with_max_entries(BACKENDS_MAX, 0);
+/// The state of the rate limits; see [`gcra`].
 #[map]
 static CELLS: Array<u64> = Array::with_max_entries(gcra::CELLS * gcra::ROWS, 0);
 #[map]
 static COUNTS: PerCpuArray<Counts> = PerCpuArray::with_max_entries(SERVICES_MAX, 0);
+/// A bitmap of the IPv4 /16 blocks that contain only external addresses.
 #[map]
 static DISTANT: Array<u64> = Array::with_max_entries(DISTANT_WORDS, 0);
 /// Not 0 for each backend that accepts no new clients.
@@ -74,7 +81,7 @@ pub static FRAGMENTS: LruHashMap<Datagram, Ports> = LruHashMap::with_max_entries
 #[map]
 static CLOCK: PerCpuArray<[u64; 2]> = PerCpuArray::with_max_entries(1, 0);
 
-/// Of a socket that waits for connections.
+/// The TCP state of a listening socket.
 const LISTEN: u32 = 10;
 
 /// The current time in the unit of [`relay`].
@@ -96,11 +103,11 @@ pub fn cached_now() -> u32 {
     *time as u32
 }
 
-/// The tables, and what is asked of the kernel about a packet.
+/// Access to the maps, and to the kernel's information about the current packet.
 pub struct Maps {
-    /// Without one, the host's connections are not asked for.
+    /// Null if there is no socket buffer. The host's connections are not looked up in that case.
     context: *mut __sk_buff,
-    /// How long the packet is, and how many came together as one.
+    /// The length of the packet, and the number of packets that were merged into it.
     length: u32,
     count: u32,
 }
@@ -126,7 +133,7 @@ impl Maps {
         Maps::of_frame(0)
     }
 
-    /// For one that is still with the driver.
+    /// For a frame in XDP, which has no socket buffer yet.
     #[inline(always)]
     pub fn of_frame(length: usize) -> Maps {
         Maps { context: core::ptr::null_mut(), length: length as u32, count: 1 }
@@ -152,24 +159,24 @@ impl Cells for Maps {
 
 impl Relays for Maps {
     #[inline(always)]
-    fn relay(&self, list: List, ends: &Ends) -> Option<&Relay> {
-        // SAFETY: elements are replaced whole. One that is forgotten may be reused at once; then this packet goes to where that
-        // one's belong, which refuse it.
-        relay_entry(list, ends).map(|relay| unsafe { &*relay })
+    fn relay(&self, table: RelayTable, ends: &Ends) -> Option<&Relay> {
+        // SAFETY: elements are replaced whole. An evicted element may be reused immediately; this packet then goes to
+        // the destination of the new entry, which rejects it.
+        relay_entry(table, ends).map(|relay| unsafe { &*relay })
     }
 
     #[inline(always)]
-    fn set_relay(&self, list: List, ends: &Ends, relay: &Relay, is_new: bool) -> bool {
+    fn set_relay(&self, table: RelayTable, ends: &Ends, relay: &Relay, is_new: bool) -> bool {
         let flags = if is_new { BPF_NOEXIST.into() } else { 0 };
-        match list {
-            List::Lasting => RELAYED.insert(ends, relay, flags).is_ok(),
-            List::Fleeting => FLEETING.insert(ends, relay, flags).is_ok(),
+        match table {
+            RelayTable::Established => RELAYED.insert(ends, relay, flags).is_ok(),
+            RelayTable::Transient => FLEETING.insert(ends, relay, flags).is_ok(),
         }
     }
 
     #[inline(always)]
-    fn note(&self, list: List, ends: &Ends, seen: u32, flags: u32) {
-        if let Some(relay) = relay_entry(list, ends) {
+    fn update_state(&self, table: RelayTable, ends: &Ends, seen: u32, flags: u32) {
+        if let Some(relay) = relay_entry(table, ends) {
             // SAFETY: the element is not freed while the program runs, and its numbers are written whole.
             unsafe {
                 (&raw mut (*relay).seen).write_volatile(seen);
@@ -179,49 +186,50 @@ impl Relays for Maps {
     }
 
     #[inline(always)]
-    fn remove_relay(&self, list: List, ends: &Ends) {
-        // It may be forgotten already.
-        let _ = match list {
-            List::Lasting => RELAYED.remove(ends),
-            List::Fleeting => FLEETING.remove(ends),
+    fn remove_relay(&self, table: RelayTable, ends: &Ends) {
+        // It may have been evicted already.
+        let _ = match table {
+            RelayTable::Established => RELAYED.remove(ends),
+            RelayTable::Transient => FLEETING.remove(ends),
         };
     }
 
     #[inline(always)]
-    fn silent_since(&self, backend: Index) -> u32 {
+    fn unreachable_since(&self, backend: Index) -> u32 {
         // SAFETY: an element of an array lives as long as the program, and a number of this size is read whole.
         SILENT.get_ptr(backend.into()).map_or(0, |since| unsafe { since.read_volatile() })
     }
 
     #[inline(always)]
-    fn set_silent(&self, backend: Index, since: u32) {
-        if let Some(silent) = SILENT.get_ptr_mut(backend.into()) {
-            // SAFETY: as for reading. 0 would mean that it answers.
-            unsafe { silent.write_volatile(since | 1) }
+    fn mark_unreachable(&self, backend: Index, since: u32) {
+        if let Some(entry) = SILENT.get_ptr_mut(backend.into()) {
+            // SAFETY: as for reading. The last bit is set because 0 would mean that the node is reachable.
+            unsafe { entry.write_volatile(since | 1) }
         }
     }
 }
 
 #[inline(always)]
-fn relay_entry(list: List, ends: &Ends) -> Option<*mut Relay> {
-    match list {
-        List::Lasting => RELAYED.get_ptr_mut(ends),
-        List::Fleeting => FLEETING.get_ptr_mut(ends),
+fn relay_entry(table: RelayTable, ends: &Ends) -> Option<*mut Relay> {
+    match table {
+        RelayTable::Established => RELAYED.get_ptr_mut(ends),
+        RelayTable::Transient => FLEETING.get_ptr_mut(ends),
     }
 }
 
 /// Writes a key with one store for each word `W`. The kernel reads keys in words, and the processor stalls on a load that spans
 /// several recent stores.
 #[inline(always)]
-fn whole<K: Plain, W: Copy, const N: usize>(key: K, place: &mut MaybeUninit<[W; N]>) -> &K {
+fn store_key<K: Plain, W: Copy, const N: usize>(key: K, buffer: &mut MaybeUninit<[W; N]>) -> &K {
     const { assert!(size_of::<K>() == size_of::<[W; N]>() && align_of::<K>() <= align_of::<W>()) };
-    // SAFETY: the sizes and the alignment fit, a key has no padding, and `W` is an integer. The loop writes all of `place`.
+    // SAFETY: the sizes and the alignment fit, a key has no padding, and `W` is an integer. The loop writes all of
+    // `buffer`.
     unsafe {
         for word in 0..N {
             let value = (&raw const key).cast::<W>().add(word).read_unaligned();
-            place.as_mut_ptr().cast::<W>().add(word).write_volatile(value);
+            buffer.as_mut_ptr().cast::<W>().add(word).write_volatile(value);
         }
-        &*place.as_ptr().cast()
+        &*buffer.as_ptr().cast()
     }
 }
 
@@ -234,7 +242,7 @@ impl Shortcuts for Maps {
     #[inline(always)]
     fn established(&self, ends: Ends) -> Option<&Relay> {
         // SAFETY: as in `relay`.
-        unsafe { RELAYED.get(whole::<Ends, u64, 5>(ends, &mut MaybeUninit::uninit())) }
+        unsafe { RELAYED.get(store_key::<Ends, u64, 5>(ends, &mut MaybeUninit::uninit())) }
     }
 }
 
@@ -252,24 +260,25 @@ impl Tables for Maps {
         }
         // SAFETY: the loader replaces elements whole and never writes into one; the kernel frees an old one only when no
         // program uses it any more.
-        unsafe { SERVICES.get(whole::<Port, u32, 1>(*port, &mut MaybeUninit::uninit())) }
+        unsafe { SERVICES.get(store_key::<Port, u32, 1>(*port, &mut MaybeUninit::uninit())) }
     }
 
     #[inline(always)]
-    fn place(&self, address: &Address) -> Place {
+    fn scope(&self, address: &Address) -> AddressScope {
         if Address::v4(address.0[3]).is(address) {
             let block = u32::from_be(address.0[3]) >> 16;
             if let Some(word) = DISTANT.get(block / 64)
                 && *word >> (block % 64) & 1 != 0
             {
-                return Place::Outside;
+                return AddressScope::External;
             }
         }
+
         match PLACES.get(Key::new(128, *address)) {
-            Some(1) => Place::Own,
-            Some(3) => Place::Node,
-            Some(_) => Place::Inside,
-            None => Place::Outside,
+            Some(1) => AddressScope::Host,
+            Some(3) => AddressScope::Node,
+            Some(_) => AddressScope::Containers,
+            None => AddressScope::External,
         }
     }
 
@@ -324,47 +333,50 @@ impl Tables for Maps {
 
     #[inline(always)]
     fn track(&self, flow: &Flow, backend: Index) {
-        // If it fails, the connection may be given to its slot's anchor, which resets it. There is no better answer.
+        // If it fails, the connection may be sent to its slot's anchor, which resets it. That cannot be avoided.
         let _ = TRACKED.insert(flow, u32::from(backend), 0);
     }
 
     #[inline(always)]
-    fn other_front(&self, flow: &Inner) -> Option<&Front> {
-        // SAFETY: elements are replaced whole. One that is forgotten may be reused at once, for a front of the same node.
+    fn other_frontend(&self, flow: &Inner) -> Option<&Front> {
+        // SAFETY: elements are replaced whole. An evicted element may be reused immediately, but only for a frontend of
+        // the same node.
         unsafe { OTHER_FRONTS.get(flow) }
     }
 
     #[inline(always)]
-    fn set_other_front(&self, flow: &Inner, front: &Front) {
+    fn set_other_frontend(&self, flow: &Inner, front: &Front) {
         // If it fails, the next packet tries again.
         let _ = OTHER_FRONTS.insert(flow, front, 0);
         senders::exclude(&flow.backend.address, flow.backend.port.port);
-        if let Some(usual) = FRONTS.get_ptr_mut(flow.backend) {
+        if let Some(default_frontend) = FRONTS.get_ptr_mut(flow.backend) {
             // SAFETY: the element is not freed while the program runs, and this field is only ever set.
-            unsafe { (&raw mut (*usual).has_others).write_volatile(1) }
+            unsafe { (&raw mut (*default_frontend).has_others).write_volatile(1) }
         }
     }
 
     #[inline(always)]
-    fn remove_other_front(&self, flow: &Inner) {
+    fn remove_other_frontend(&self, flow: &Inner) {
         // It may have been evicted already.
         let _ = OTHER_FRONTS.remove(flow);
     }
 
     #[inline(always)]
-    fn usual(&self, endpoint: &Endpoint) -> Option<&Usual> {
+    fn default_frontend(&self, endpoint: &Endpoint) -> Option<&Usual> {
         // SAFETY: as for services.
-        let usual = unsafe { FRONTS.get(*endpoint) }?;
-        if usual.has_others != 0 {
+        let default_frontend = unsafe { FRONTS.get(*endpoint) }?;
+        if default_frontend.has_others != 0 {
             senders::exclude(&endpoint.address, endpoint.port.port);
         }
-        Some(usual)
+        Some(default_frontend)
     }
 
     #[inline(always)]
-    fn is_hosts(&self, packet: &Packet) -> bool {
-        let (Address([a, b, c, source]), Address([e, f, g, destination])) = (packet.source, packet.destination);
-        let (sport, dport) = (packet.source_port, packet.port.port);
+    fn is_host_connection(&self, packet: &Packet) -> bool {
+        let Address([a, b, c, source]) = packet.source;
+        let Address([e, f, g, destination]) = packet.destination;
+        let sport = packet.source_port;
+        let dport = packet.port.port;
         let mut addresses = bpf_sock_tuple__bindgen_ty_1 {
             ipv6: aya_ebpf::bindings::bpf_sock_tuple__bindgen_ty_1__bindgen_ty_2 {
                 saddr: [a, b, c, source],
@@ -373,6 +385,7 @@ impl Tables for Maps {
                 dport,
             },
         };
+
         let mut size = 36;
         if Address::v4(source).is(&packet.source) {
             addresses.ipv4 = aya_ebpf::bindings::bpf_sock_tuple__bindgen_ty_1__bindgen_ty_1 {
@@ -383,6 +396,7 @@ impl Tables for Maps {
             };
             size = 12;
         }
+
         let mut tuple = bpf_sock_tuple { __bindgen_anon_1: addresses };
         // SAFETY: the tuple has the size that is given, the context is the one that the program was given, and the socket is
         // released before anything else happens.
@@ -436,7 +450,7 @@ impl Tables for Maps {
             unsafe {
                 (*counts).packets += u64::from(self.count);
                 (*counts).bytes += u64::from(self.length);
-                (*counts).connections += u64::from(packet.opens());
+                (*counts).connections += u64::from(packet.opens_connection());
             }
         }
     }

@@ -161,7 +161,8 @@ impl Buffer {
     #[inline(always)]
     fn parse(self, network: u32) -> Option<(Context, Packet)> {
         let [first, second, third, source, destination] = self.load::<[u32; 5]>(network)?;
-        let (header_words, fragment) = (u32::from_be(first) >> 24 & 0xf, u32::from_be(second));
+        let header_words = u32::from_be(first) >> 24 & 0xf;
+        let fragment = u32::from_be(second);
         let packet = Packet {
             source: u32::from_be(source),
             destination: u32::from_be(destination),
@@ -175,7 +176,8 @@ impl Buffer {
     /// Sets the outer headers of a VXLAN frame. They allow fragmentation, so a smaller path MTU costs speed and no packets.
     #[inline(always)]
     fn address_to(self, peer: &Peer, settings: &Settings) -> bool {
-        let ([a, b, c, d], header) = (peer.underlay, u32::from_ne_bytes([0, OUTER_TTL, 0, 0]));
+        let [a, b, c, d] = peer.underlay;
+        let header = u32::from_ne_bytes([0, OUTER_TTL, 0, 0]);
         let mut key = TunnelKey { vni: settings.vni, remote: [a, b, c, d], header, label: 0 };
         // SAFETY: the helper reads the given number of bytes.
         let result = unsafe {
@@ -300,7 +302,8 @@ impl Environment for Context {
         let ports = u32::from(ports.source) << 16 | u32::from(ports.destination);
         // The IPv4 form of `struct bpf_sock_tuple`.
         let mut tuple = [packet.source.to_be(), packet.destination.to_be(), ports.to_be()];
-        let (size, namespace) = (size_of_val(&tuple) as u32, container.namespace.into());
+        let size = size_of_val(&tuple) as u32;
+        let namespace = container.namespace.into();
         // SAFETY: the helper reads the given number of bytes. The socket is valid until it is released.
         unsafe {
             let socket = bpf_skc_lookup_tcp(self.buffer.0.cast(), tuple.as_mut_ptr().cast(), size, namespace, 0);

@@ -165,7 +165,8 @@ fn another_project_opens_connections_only_to_internal_endpoints() {
 #[test]
 fn udp_replies_are_delivered_until_the_flow_is_idle() {
     let node = Node::default();
-    let (client, server) = ((WEB, 40_000), (address(1, 2, 2), 53));
+    let client = (WEB, 40_000);
+    let server = (address(1, 2, 2), 53);
     assert_eq!(node.receives(node.udp(server, client)), Verdict::Drop);
     assert_eq!(node.web_sends(node.udp(client, server)), Verdict::Tunnel);
     assert_eq!(node.receives(node.udp(server, (WEB, 40_001))), Verdict::Drop);
