@@ -1,8 +1,8 @@
 //! Writes files into a repository as a snapshot.
 //!
-//! The archiver of [`rustic_core`] is not used. It records a file's size from before it was read, continues after errors,
-//! trusts the index, and writes the snapshot before a caller can check anything. Here the snapshot file is written last, under
-//! a lock, and only if every pack that it needs exists.
+//! The archiver of [`rustic_core`] is not used. It records a file's size from before it was read, continues after
+//! errors, trusts the index, and writes the snapshot before a caller can check anything. Here the snapshot file is
+//! written last, under a lock, and only if every pack that it needs exists.
 
 pub(crate) mod index;
 pub(crate) mod pack;
@@ -25,7 +25,7 @@ use serde::Deserialize;
 use self::index::Index;
 use self::pack::Packer;
 use crate::chunker::Chunker;
-use crate::codec::{Encoder, hash, unencodable};
+use crate::codec::{Encoder, encoding_error, hash};
 use crate::lock::{Lock, Mode};
 use crate::repository::{BackupError, OpenRepository, Result};
 use crate::source::ReadSummary;
@@ -33,9 +33,10 @@ use crate::store::Store;
 
 /// Writes any number of snapshots, and holds a shared lock until it is dropped.
 pub struct Archiver {
-    opened: OpenRepository,
+    repository: OpenRepository,
     lock: Lock,
     writer: RefCell<(Index, Encoder)>,
+    /// The repository's polynomial for content-defined chunking.
     polynomial: u64,
 }
 
@@ -56,7 +57,7 @@ struct Pass<'a> {
     /// The directories from the snapshot's root to the current entry.
     stack: Vec<Directory>,
     /// The content of files with several names, by device and inode.
-    linked: HashMap<(u64, u64), Option<Vec<DataId>>>,
+    hard_links: HashMap<(u64, u64), Option<Vec<DataId>>>,
 }
 
 /// A directory whose entries are being added.
@@ -96,30 +97,32 @@ impl OpenRepository {
     pub fn archiver(self) -> Result<Archiver> {
         let lock = self.lock(Mode::Shared)?;
         let config = self.repository.config();
-        let (encoder, polynomial) = (Encoder::new(self.cipher(), config.zstd()?)?, config.poly()?);
+        let encoder = Encoder::new(self.cipher(), config.zstd()?)?;
+        let polynomial = config.poly()?;
         let index = Index::load(self.store.clone(), self.cipher())?;
-        Ok(Archiver { opened: self, lock, writer: RefCell::new((index, encoder)), polynomial })
+        Ok(Archiver { repository: self, lock, writer: RefCell::new((index, encoder)), polynomial })
     }
 }
 
 impl Archiver {
-    /// Writes and commits a snapshot of a volume, unless `seen` shows that it is incomplete.
+    /// Writes and commits a snapshot of a volume, unless `read_summary` shows that it is incomplete.
     pub fn archive<S: ReadSource>(
         &self,
         source: &S,
-        seen: &ReadSummary,
+        read_summary: &ReadSummary,
         root: &Path,
         path: &Path,
         snapshot: SnapshotFile,
         parent: Option<&SnapshotFile>,
     ) -> Result<SnapshotFile> {
         let draft = self.write(source, root, path, snapshot, parent)?;
-        seen.judge(draft.summary.total_files_processed).map_err(BackupError::Volume)?;
+        read_summary.check_complete(draft.summary.total_files_processed)?;
         self.commit(draft)
     }
 
-    /// Stores the entries of `source`, which are in depth-first order, sorted by name. Its directory `root` becomes `path` in
-    /// the snapshot. Unchanged files are taken from `parent`, by default the newest snapshot with the same host and path.
+    /// Stores the entries of `source`, which are in depth-first order, sorted by name. Its directory `root` becomes
+    /// `path` in the snapshot. Unchanged files are taken from `parent`, by default the newest snapshot with the same
+    /// host and path.
     ///
     /// An entry that cannot be listed or opened is left out: the source knows whether that is an error.
     pub fn write<S: ReadSource>(
@@ -133,25 +136,29 @@ impl Archiver {
         snapshot.paths.add(path.to_string_lossy().into_owned());
         let parent = match parent {
             Some(parent) => Some(parent.clone()),
-            None => self.newest_like(&snapshot)?,
+            None => self.find_parent(&snapshot)?,
         };
         snapshot.parent = parent.as_ref().map(|parent| parent.id);
-        let (repository, store) = (&self.opened.repository, &self.opened.store);
+
+        let repository = &self.repository.repository;
+        let store = &self.repository.store;
         let summary = snapshot.summary.take().unwrap_or_default();
         let (index, encoder) = &mut *self.writer.borrow_mut();
         let mut pass = Pass::new(repository, store, index, encoder, summary);
         let mut chunker = Chunker::new(self.polynomial);
         pass.push(implied_directory(OsStr::new("")), parent.map(|parent| parent.tree));
+
         let progress = pass.progress.clone();
         thread::scope(|scope| {
             scope.spawn(|| source.size().ok().flatten().map(|size| progress.set_length(size)));
             source.entries().flatten().try_for_each(|entry| {
-                let inner = entry.path.strip_prefix(root).expect("a source lists only entries below its root");
-                let directory = path.join(inner);
+                let relative_path = entry.path.strip_prefix(root).expect("a source lists only entries below its root");
+                let directory = path.join(relative_path);
                 pass.enter(directory.parent().unwrap_or(&directory))?;
                 pass.add(entry, &mut chunker)
             })
         })?;
+
         let (tree, summary) = pass.finish()?;
         snapshot.tree = tree;
         Ok(Draft { snapshot, summary })
@@ -168,28 +175,33 @@ impl Archiver {
         summary.backup_duration = summary.backup_end.duration_since(&summary.backup_start).as_secs_f64();
         summary.total_duration = summary.backup_end.duration_since(&snapshot.time).as_secs_f64();
         snapshot.summary = Some(summary);
+
         let content = encoder.encode_file(&snapshot)?;
         let id = hash(&content);
-        self.opened.store.write_bytes(FileType::Snapshot, &id, false, content.into())?;
+        self.repository.store.write_bytes(FileType::Snapshot, &id, false, content.into())?;
         snapshot.id = id.into();
+
         // This process may have been stopped since the checks. A prune that starts from now on finds the snapshot.
-        if let Err(lost) = self.lock.confirm() {
+        if let Err(error) = self.lock.confirm() {
             // The lost lock is the error to report.
             let _ = self.delete_snapshots(&[snapshot.id]);
-            return Err(lost.into());
+            return Err(error.into());
         }
+
         Ok(snapshot)
     }
 
     pub fn delete_snapshots(&self, ids: &[SnapshotId]) -> Result<()> {
-        Ok(self.opened.repository.delete_snapshots(ids)?)
+        Ok(self.repository.repository.delete_snapshots(ids)?)
     }
 
-    fn newest_like(&self, snapshot: &SnapshotFile) -> Result<Option<SnapshotFile>> {
-        // An unreadable snapshot is only one candidate parent fewer.
-        let readable = self.opened.repository.stream_files::<SnapshotFile>()?.flatten();
-        let alike = readable.filter(|(_, other)| other.hostname == snapshot.hostname && other.paths == snapshot.paths);
-        let newest = alike.max_by_key(|(_, other)| other.time.timestamp());
+    /// The newest snapshot with the same host and paths.
+    fn find_parent(&self, snapshot: &SnapshotFile) -> Result<Option<SnapshotFile>> {
+        // An unreadable snapshot is skipped, because a backup does not need a parent.
+        let readable = self.repository.repository.stream_files::<SnapshotFile>()?.flatten();
+        let candidates =
+            readable.filter(|(_, other)| other.hostname == snapshot.hostname && other.paths == snapshot.paths);
+        let newest = candidates.max_by_key(|(_, other)| other.time.timestamp());
         Ok(newest.map(|(id, other)| SnapshotFile { id, ..other }))
     }
 }
@@ -206,7 +218,7 @@ impl<'a> Pass<'a> {
         let [data, trees] =
             [BlobType::Data, BlobType::Tree].map(|kind| Packer::new(store.clone(), kind, repository.config()));
         let progress = repository.progress_bytes("");
-        Pass { index, encoder, data, trees, summary, progress, stack: Vec::new(), linked: HashMap::new() }
+        Pass { index, encoder, data, trees, summary, progress, stack: Vec::new(), hard_links: HashMap::new() }
     }
 
     fn current(&mut self) -> &mut Directory {
@@ -215,12 +227,13 @@ impl<'a> Pass<'a> {
 
     /// Makes `directory`, an absolute path in the snapshot, the current one.
     fn enter(&mut self, directory: &Path) -> Result<()> {
-        let names = || directory.iter().skip(1);
-        let shared = self.stack[1..].iter().zip(names()).take_while(|(open, name)| open.name == *name).count();
-        while self.stack.len() > shared + 1 {
+        let names = directory.iter().skip(1);
+        let common_depth =
+            self.stack[1..].iter().zip(names.clone()).take_while(|(open, name)| open.name == *name).count();
+        while self.stack.len() > common_depth + 1 {
             self.leave()?;
         }
-        for name in names().skip(shared) {
+        for name in names.skip(common_depth) {
             self.descend(implied_directory(name));
         }
         Ok(())
@@ -236,7 +249,7 @@ impl<'a> Pass<'a> {
         // Without the previous entries, all files are read.
         let tree = json.and_then(|json| serde_json::from_slice::<PreviousTree>(&json).ok());
         let mut previous = tree.and_then(|tree| tree.nodes).unwrap_or_default();
-        previous.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        previous.sort_unstable_by(|left, right| left.name.cmp(&right.name));
         let name = node.name().into_owned();
         self.stack.push(Directory { name, node, json: TREE_START.to_vec(), previous_id, previous });
     }
@@ -247,22 +260,26 @@ impl<'a> Pass<'a> {
             self.stack.pop().expect("a directory is open");
         drop(previous);
         json.extend_from_slice(TREE_END);
-        // A restore could choose a corrupt copy over a new one with the same ID, and its pack has to stay in the index for
-        // older snapshots. Trailing white space gives the tree another ID.
+
+        // A restore could choose a corrupt copy over a new one with the same ID, and its pack has to stay in the index
+        // for older snapshots. Trailing white space gives the tree another ID.
         let mut id = hash(&json);
         while self.index.is_unreadable_tree(&id) {
             json.push(b'\n');
             id = hash(&json);
         }
+
         self.store(BlobType::Tree, id, &json)?;
         let id = TreeId::from(id);
         self.summary.total_dirs_processed += 1;
         self.summary.total_dirsize_processed += json.len() as u64;
+
         match previous_id {
             None => self.summary.dirs_new += 1,
             Some(previous) if previous == id => self.summary.dirs_unmodified += 1,
             Some(_) => self.summary.dirs_changed += 1,
         }
+
         node.subtree = Some(id);
         if let Some(parent) = self.stack.last_mut() {
             parent.append(&node)?;
@@ -276,10 +293,12 @@ impl<'a> Pass<'a> {
             self.descend(node);
             return Ok(());
         }
+
         let previous = self.current().take_previous(&node);
         let is_new = previous.is_none();
         let unchanged = previous.filter(|previous| previous.matches(&node.meta));
         let mut is_unchanged = unchanged.is_some();
+
         if node.is_file() {
             let content = unchanged.and_then(|previous| previous.content);
             match content.filter(|content| content.iter().all(|id| self.contains(BlobType::Data, id))) {
@@ -296,20 +315,25 @@ impl<'a> Pass<'a> {
             self.unlink_if_different(&mut node);
             self.summary.total_bytes_processed += node.meta.size;
         }
+
         match (is_new, is_unchanged) {
             (true, _) => self.summary.files_new += 1,
             (false, true) => self.summary.files_unmodified += 1,
             (false, false) => self.summary.files_changed += 1,
         }
+
         self.summary.total_files_processed += 1;
         self.current().append(&node)
     }
 
-    /// Sets the node's content, and its size to the number of bytes read: the file may have changed since it was listed.
+    /// Sets the node's content, and its size to the number of bytes read: the file may have changed since it was
+    /// listed.
     fn store_file(&mut self, file: &mut impl Read, path: &Path, node: &mut Node, chunker: &mut Chunker) -> Result<()> {
-        let (mut content, mut size) = (Vec::new(), 0);
+        let mut content = Vec::new();
+        let mut size = 0;
         let unreadable = |source| BackupError::File { path: path.to_owned(), source };
         chunker.reset();
+
         while let Some(blob) = chunker.next_blob(file).map_err(unreadable)? {
             let id = hash(blob);
             self.store(BlobType::Data, id, blob)?;
@@ -317,21 +341,25 @@ impl<'a> Pass<'a> {
             size += blob.len() as u64;
             self.progress.inc(blob.len() as u64);
         }
-        (node.content, node.meta.size) = (Some(content), size);
+
+        node.content = Some(content);
+        node.meta.size = size;
         Ok(())
     }
 
-    /// A restore gives all names of an inode the content of the first. If the file has changed since, or another file has
-    /// reused the inode, this name is recorded as a separate file.
+    /// A restore gives all names of an inode the content of the first. If the file has changed since, or another file
+    /// has reused the inode, this name is recorded as a separate file.
     fn unlink_if_different(&mut self, node: &mut Node) {
         if node.meta.links > 1 {
             let inode = (node.meta.device_id, node.meta.inode);
-            if *self.linked.entry(inode).or_insert_with(|| node.content.clone()) != node.content {
-                (node.meta.links, node.meta.device_id) = (1, 0);
+            if *self.hard_links.entry(inode).or_insert_with(|| node.content.clone()) != node.content {
+                node.meta.links = 1;
+                node.meta.device_id = 0;
             }
         }
     }
 
+    /// Whether the blob is stored already. If it is in the index, its pack is recorded as referenced.
     fn contains(&mut self, kind: BlobType, id: &Id) -> bool {
         self.index.reference(kind, id)
             || match kind {
@@ -340,26 +368,36 @@ impl<'a> Pass<'a> {
             }
     }
 
-    /// `id` is the hash of `blob`.
+    /// Adds a blob to a pack, unless it is stored already. `id` is the hash of `blob`.
     fn store(&mut self, kind: BlobType, id: Id, blob: &[u8]) -> Result<()> {
         if self.contains(kind, &id) {
             return Ok(());
         }
-        let sum = &mut self.summary;
+
+        let totals = &mut self.summary;
         let (packer, count, added, added_packed) = match kind {
-            BlobType::Data => {
-                (&mut self.data, &mut sum.data_blobs, &mut sum.data_added_files, &mut sum.data_added_files_packed)
-            }
-            BlobType::Tree => {
-                (&mut self.trees, &mut sum.tree_blobs, &mut sum.data_added_trees, &mut sum.data_added_trees_packed)
-            }
+            BlobType::Data => (
+                &mut self.data,
+                &mut totals.data_blobs,
+                &mut totals.data_added_files,
+                &mut totals.data_added_files_packed,
+            ),
+            BlobType::Tree => (
+                &mut self.trees,
+                &mut totals.tree_blobs,
+                &mut totals.data_added_trees,
+                &mut totals.data_added_trees_packed,
+            ),
         };
-        let (length, packed) = (blob.len() as u64, u64::from(packer.add(self.encoder, id, blob)?));
+
+        let length = blob.len() as u64;
+        let packed = u64::from(packer.add(self.encoder, id, blob)?);
         *count += 1;
         *added += length;
         *added_packed += packed;
-        sum.data_added += length;
-        sum.data_added_packed += packed;
+        totals.data_added += length;
+        totals.data_added_packed += packed;
+
         if packer.is_full()
             && let Some(pack) = packer.rotate(self.encoder)?
         {
@@ -372,6 +410,7 @@ impl<'a> Pass<'a> {
     fn finish(mut self) -> Result<(TreeId, SnapshotSummary)> {
         self.enter(Path::new("/"))?;
         let root = self.leave()?;
+
         // The first round starts the last uploads, and the second waits for them.
         for _ in 0..2 {
             for packer in [&mut self.data, &mut self.trees] {
@@ -380,20 +419,22 @@ impl<'a> Pass<'a> {
                 }
             }
         }
+
         Ok((root, self.summary))
     }
 }
 
 impl Directory {
-    /// The entry of the parent snapshot with this node's name. Each name is looked up once, so its fields are moved out.
+    /// The entry of the parent snapshot with this node's name. Each name is looked up once, so its fields are moved
+    /// out.
     fn take_previous(&mut self, node: &Node) -> Option<PreviousNode> {
-        let at = self.previous.binary_search_by(|previous| (*previous.name).cmp(&node.name)).ok()?;
-        let found = &mut self.previous[at];
+        let position = self.previous.binary_search_by(|previous| (*previous.name).cmp(&node.name)).ok()?;
+        let entry = &mut self.previous[position];
         Some(PreviousNode {
             name: Box::default(),
-            content: found.content.take(),
-            subtree: found.subtree.take(),
-            ..*found
+            content: entry.content.take(),
+            subtree: entry.subtree.take(),
+            ..*entry
         })
     }
 
@@ -401,7 +442,7 @@ impl Directory {
         if self.json.len() > TREE_START.len() {
             self.json.push(b',');
         }
-        Ok(serde_json::to_writer(&mut self.json, node).map_err(unencodable)?)
+        Ok(serde_json::to_writer(&mut self.json, node).map_err(encoding_error)?)
     }
 }
 

@@ -1,11 +1,11 @@
-//! Splits a file into blobs at positions that depend on its content, with restic's parameters, so that an insertion changes
-//! only the blobs around it.
+//! Splits a file into blobs at positions that depend on its content, with restic's parameters, so that an insertion
+//! changes only the blobs around it.
 
 use std::io::{self, Read};
 
 use rustic_cdc::{Polynom as _, Rabin64};
 
-/// Also the size of the blobs within a run of zeros, whose fingerprint is zero.
+/// The minimum size of a blob. It is also the size of the blobs within a run of zeros, whose fingerprint is zero.
 pub const SIZE_MIN: usize = 512 << 10;
 const SIZE_MAX: usize = 8 << 20;
 /// A blob ends where these bits of the fingerprint are zero.
@@ -15,10 +15,13 @@ const WINDOW: usize = 64;
 /// Bytes that are read at a time. Those after the end of a blob have to be moved to the start of the buffer.
 const READ_MAX: usize = 256 << 10;
 
-/// Serves all files of a backup: computing the tables costs more than storing a small file.
+/// One chunker serves all files of a backup, because computing the tables costs more than storing a small file.
 pub struct Chunker {
+    /// For each byte value, the term that removes it from the fingerprint when it leaves the window.
     outgoing: [u64; 256],
+    /// For each value of the fingerprint's top byte, the term that reduces it modulo the polynomial.
     reduction: [u64; 256],
+    /// The bit position of the fingerprint's top byte.
     shift: i32,
     buffer: Vec<u8>,
     /// The length of the blob that was returned last, which is at the start of the buffer.
@@ -40,7 +43,8 @@ impl Chunker {
 
     /// Starts a new file.
     pub fn reset(&mut self) {
-        (self.consumed, self.filled) = (0, 0);
+        self.consumed = 0;
+        self.filled = 0;
     }
 
     /// The next blob of the file, or `None` at its end.
@@ -63,23 +67,31 @@ impl Chunker {
                 Err(error) => return Err(error),
             }
         };
+
         Ok((self.consumed > 0).then(|| &self.buffer[..self.consumed]))
     }
 
     /// The first position from `start` at which a blob may end.
     fn boundary(&self, start: usize) -> Option<usize> {
         let bytes = &self.buffer[..self.filled];
-        let append =
-            |hash: u64, byte: u8| (hash << 8 | byte as u64) ^ self.reduction[(hash >> self.shift) as u8 as usize];
-        let mut hash = bytes.get(start - WINDOW..start)?.iter().fold(0, |hash, byte| append(hash, *byte));
-        let (mut at, end) = (start, bytes.len());
+
+        let mut hash = bytes.get(start - WINDOW..start)?.iter().fold(0, |hash, byte| self.append(hash, *byte));
+        let mut position = start;
+        let end = bytes.len();
         while hash & MASK != 0 {
-            if at == end {
+            if position == end {
                 return None;
             }
-            hash = append(hash ^ self.outgoing[bytes[at - WINDOW] as usize], bytes[at]);
-            at += 1;
+            hash = self.append(hash ^ self.outgoing[bytes[position - WINDOW] as usize], bytes[position]);
+            position += 1;
         }
-        Some(at)
+
+        Some(position)
+    }
+
+    /// The fingerprint after `byte` has entered the window.
+    #[inline]
+    fn append(&self, hash: u64, byte: u8) -> u64 {
+        (hash << 8 | byte as u64) ^ self.reduction[(hash >> self.shift) as u8 as usize]
     }
 }

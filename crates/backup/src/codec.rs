@@ -15,7 +15,8 @@ const NONCE_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
 /// The first byte of a compressed file. An uncompressed one starts with `{` or `[`.
 const COMPRESSED: u8 = 2;
-/// N, r and p of scrypt for a new repository. They need 32 MiB, where the library's default needs 128 MiB for similar work.
+/// N, r and p of scrypt for a new repository. They need 32 MiB, where the library's default needs 128 MiB for similar
+/// work.
 const SCRYPT: (u32, u32, u32) = (1 << 15, 8, 3);
 
 /// AES-256-CTR with Poly1305-AES. A message consists of the nonce, the ciphertext and the tag.
@@ -38,88 +39,90 @@ impl Cipher {
         Cipher(Aes256CtrPoly1305Aes::new(Key::from_slice(&Zeroizing::new(parts.concat()))))
     }
 
-    /// Appends the encrypted form of `plain` to `output`.
-    pub fn encrypt_into(&self, plain: &[u8], output: &mut Vec<u8>) {
+    /// Appends the encrypted form of `plaintext` to `output`.
+    pub fn encrypt_into(&self, plaintext: &[u8], output: &mut Vec<u8>) {
         let nonce: [u8; NONCE_BYTES] = rand::random();
         output.extend_from_slice(&nonce);
         let start = output.len();
-        output.extend_from_slice(plain);
+        output.extend_from_slice(plaintext);
         let tag = self.0.encrypt_in_place_detached(Nonce::from_slice(&nonce), &[], &mut output[start..]);
         output.extend_from_slice(&tag.expect("only associated data is refused"));
     }
 
-    pub fn encrypt(&self, plain: &[u8]) -> Vec<u8> {
-        let mut output = Vec::with_capacity(NONCE_BYTES + plain.len() + TAG_BYTES);
-        self.encrypt_into(plain, &mut output);
+    pub fn encrypt(&self, plaintext: &[u8]) -> Vec<u8> {
+        let mut output = Vec::with_capacity(NONCE_BYTES + plaintext.len() + TAG_BYTES);
+        self.encrypt_into(plaintext, &mut output);
         output
     }
 
     fn decrypt(&self, message: &[u8]) -> io::Result<Vec<u8>> {
-        let corrupt = || io::Error::new(io::ErrorKind::InvalidData, "invalid authentication tag");
-        let (nonce, rest) = message.split_first_chunk::<NONCE_BYTES>().ok_or_else(corrupt)?;
-        let (ciphertext, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or_else(corrupt)?;
-        let mut plain = ciphertext.to_vec();
-        let opened = self.0.decrypt_in_place_detached(Nonce::from_slice(nonce), &[], &mut plain, Tag::from_slice(tag));
-        opened.map(|()| plain).map_err(|_| corrupt())
+        let (nonce, rest) = message.split_first_chunk::<NONCE_BYTES>().ok_or_else(invalid_tag)?;
+        let (ciphertext, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or_else(invalid_tag)?;
+        let mut plaintext = ciphertext.to_vec();
+        let result =
+            self.0.decrypt_in_place_detached(Nonce::from_slice(nonce), &[], &mut plaintext, Tag::from_slice(tag));
+        result.map(|()| plaintext).map_err(|_| invalid_tag())
     }
 
     /// Decodes an index, snapshot or lock file.
     pub fn decode_file(&self, message: &[u8]) -> io::Result<Vec<u8>> {
-        let plain = self.decrypt(message)?;
-        match plain.split_first() {
+        let plaintext = self.decrypt(message)?;
+        match plaintext.split_first() {
             Some((&COMPRESSED, compressed)) => zstd::decode_all(compressed),
-            Some(_) | None => Ok(plain),
+            Some(_) | None => Ok(plaintext),
         }
     }
 
     pub fn decode_blob(&self, message: &[u8], uncompressed_length: Option<NonZeroU32>) -> io::Result<Vec<u8>> {
-        let plain = self.decrypt(message)?;
+        let plaintext = self.decrypt(message)?;
         match uncompressed_length {
-            Some(length) => zstd::bulk::decompress(&plain, length.get() as usize),
-            None => Ok(plain),
+            Some(length) => zstd::bulk::decompress(&plaintext, length.get() as usize),
+            None => Ok(plaintext),
         }
     }
 }
 
 impl Encoder {
     pub fn new(cipher: Cipher, level: Option<i32>) -> RusticResult<Encoder> {
-        let contexts = |level| io::Result::Ok((Compressor::new(level)?, Decompressor::new()?));
-        Ok(Encoder { cipher, zstd: level.map(contexts).transpose().map_err(unencodable)? })
+        Ok(Encoder { cipher, zstd: level.map(zstd_contexts).transpose().map_err(encoding_error)? })
     }
 
     pub fn cipher(&self) -> &Cipher {
         &self.cipher
     }
 
-    /// Appends a blob to `pack`, and returns whether it is compressed. The result is decoded again and compared, so that
-    /// faulty memory fails the backup instead of the restore.
+    /// Appends a blob to `pack`, and returns whether it is compressed. The result is decoded again and compared, so
+    /// that faulty memory fails the backup instead of the restore.
     pub fn encode_blob(&mut self, blob: &[u8], pack: &mut Vec<u8>) -> RusticResult<bool> {
         let start = pack.len();
         let decoded = match &mut self.zstd {
             Some((compressor, decompressor)) => {
-                self.cipher.encrypt_into(&compressor.compress(blob).map_err(unencodable)?, pack);
-                self.cipher.decrypt(&pack[start..]).and_then(|plain| decompressor.decompress(&plain, blob.len()))
+                self.cipher.encrypt_into(&compressor.compress(blob).map_err(encoding_error)?, pack);
+                self.cipher
+                    .decrypt(&pack[start..])
+                    .and_then(|plaintext| decompressor.decompress(&plaintext, blob.len()))
             }
             None => {
                 self.cipher.encrypt_into(blob, pack);
                 self.cipher.decrypt(&pack[start..])
             }
         };
-        verify(decoded, blob)?;
+
+        verify_round_trip(decoded, blob)?;
         Ok(self.zstd.is_some())
     }
 
     /// Encodes an index or snapshot file.
     pub fn encode_file(&mut self, file: &impl serde::Serialize) -> RusticResult<Vec<u8>> {
-        let json = serde_json::to_vec(file).map_err(unencodable)?;
+        let json = serde_json::to_vec(file).map_err(encoding_error)?;
         let message = match &mut self.zstd {
             Some((compressor, _)) => {
-                let compressed = compressor.compress(&json).map_err(unencodable)?;
+                let compressed = compressor.compress(&json).map_err(encoding_error)?;
                 self.cipher.encrypt(&[&[COMPRESSED], compressed.as_slice()].concat())
             }
             None => self.cipher.encrypt(&json),
         };
-        verify(self.cipher.decode_file(&message), &json)?;
+        verify_round_trip(self.cipher.decode_file(&message), &json)?;
         Ok(message)
     }
 }
@@ -132,21 +135,30 @@ pub fn hash(content: &[u8]) -> Id {
 /// The content of a file below `keys/` that protects `key` with `password`.
 pub fn key_file(key: &MasterKey, password: &str) -> RusticResult<Vec<u8>> {
     let (n, r, p) = SCRYPT;
-    let (kdf, salt) = ("scrypt".to_owned(), rand::random::<[u8; 64]>().to_vec());
+    let kdf = "scrypt".to_owned();
+    let salt = rand::random::<[u8; 64]>().to_vec();
     let mut file = KeyFile { hostname: None, username: None, created: None, kdf, n, r, p, data: Vec::new(), salt };
     let (encrypt, mac_k, mac_r) = file.kdf_key(&password)?.to_keys();
-    let plain = Zeroizing::new(serde_json::to_vec(key).map_err(unencodable)?);
-    file.data = Cipher::from_parts([&encrypt, &mac_k, &mac_r]).encrypt(&plain);
-    serde_json::to_vec(&file).map_err(unencodable)
+    let plaintext = Zeroizing::new(serde_json::to_vec(key).map_err(encoding_error)?);
+    file.data = Cipher::from_parts([&encrypt, &mac_k, &mac_r]).encrypt(&plaintext);
+    serde_json::to_vec(&file).map_err(encoding_error)
 }
 
-pub fn unencodable(error: impl std::fmt::Display) -> Box<RusticError> {
+pub fn encoding_error(error: impl std::fmt::Display) -> Box<RusticError> {
     RusticError::new(ErrorKind::Internal, format!("cannot encode data for the repository: {error}"))
 }
 
-fn verify(decoded: io::Result<Vec<u8>>, original: &[u8]) -> RusticResult<()> {
+fn verify_round_trip(decoded: io::Result<Vec<u8>>, original: &[u8]) -> RusticResult<()> {
     match decoded {
         Ok(decoded) if decoded == original => Ok(()),
-        Ok(_) | Err(_) => Err(unencodable("the result does not decode to the original; test this machine's memory")),
+        Ok(_) | Err(_) => Err(encoding_error("the result does not decode to the original; test this machine's memory")),
     }
+}
+
+fn invalid_tag() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "invalid authentication tag")
+}
+
+fn zstd_contexts(level: i32) -> io::Result<(Compressor<'static>, Decompressor<'static>)> {
+    Ok((Compressor::new(level)?, Decompressor::new()?))
 }

@@ -18,28 +18,30 @@ use serde::{Deserialize, Serialize};
 use crate::archive::Archiver;
 use crate::first_pass::FirstPassFiles;
 use crate::frozen::{self, Captured, Copies};
-use crate::progress::tell;
-use crate::repository::{BackupError, OpenRepository, Result, known, path_of};
+use crate::progress::send_message;
+use crate::repository::{BackupError, OpenRepository, Result, parse_snapshot, snapshot_path};
 use crate::source::{ReadSummary, Volume};
 use crate::{NICE, WorkerMessage, tags};
 
-/// For one copy of the changed files while services write. The first one may have to read them from disk.
+/// The time limit for one copy of the changed files while services write. The first copy may have to read them from
+/// disk.
 const PRECOPY_MAX: Duration = Duration::from_secs(5 * 60);
-/// Copies without a pause. Each one leaves less work for the next.
+/// The maximum number of copies without a pause. Each one leaves less work for the next.
 const PRECOPIES_MAX: u32 = 5;
-/// A failed pause is repeated once: it has delayed requests, and the next one may fail too.
+/// A failed pause is repeated only once, because it has delayed requests, and the next one may fail too.
 const PAUSES_MAX: u32 = 2;
 
 /// The containers that write to the volumes.
 pub trait Writers {
-    /// Returns when they are paused.
-    fn pause(&mut self) -> std::result::Result<(), String>;
-    /// Fails if they were not paused all the time.
-    fn resume(&mut self) -> std::result::Result<(), String>;
+    /// Returns when the containers are paused.
+    fn pause(&mut self) -> Result<()>;
+    /// Fails if the containers did not stay paused until now.
+    fn resume(&mut self) -> Result<()>;
     /// Whether no container can write to the volumes.
     fn are_absent(&mut self) -> bool;
 }
 
+/// A request to back up a set of volumes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Creation {
     pub volumes: Vec<Member>,
@@ -63,137 +65,162 @@ pub struct Member {
 /// The result of the first pass over a volume.
 struct FirstPass<'a> {
     member: &'a Member,
-    noted: Arc<FirstPassFiles>,
+    files: Arc<FirstPassFiles>,
     snapshot: SnapshotFile,
 }
 
 impl OpenRepository {
-    pub fn create(self, asked: &Creation, writers: &mut dyn Writers) -> Result<Vec<Snapshot>> {
-        let repository = self.archiver()?;
-        let mut copied = asked.copied;
-        if copied == CopyConsistency::AtRest {
-            let made = asked.in_one_pass(&repository, copied)?;
+    pub fn create(self, request: &Creation, writers: &mut dyn Writers) -> Result<Vec<Snapshot>> {
+        let archiver = self.archiver()?;
+        let mut consistency = request.copied;
+        if consistency == CopyConsistency::AtRest {
+            let snapshots = request.single_pass(&archiver, consistency)?;
             if writers.are_absent() {
-                return described(&made, None);
+                return describe_snapshots(&snapshots, None);
             }
-            // A service was started meanwhile.
-            repository.delete_snapshots(&Vec::from_iter(made.iter().map(|snapshot| snapshot.id)))?;
-            copied = CopyConsistency::InUse;
-        }
-        if asked.pause.is_zero() {
-            return described(&asked.in_one_pass(&repository, copied)?, Some("`pause_secs` is 0"));
+            // A service was started during the backup, so the volumes were not at rest.
+            archiver.delete_snapshots(&Vec::from_iter(snapshots.iter().map(|snapshot| snapshot.id)))?;
+            consistency = CopyConsistency::InUse;
         }
 
-        let mut noted = Vec::new();
-        let partial = all_or_none(&repository, &asked.volumes, |member| {
-            let known = Arc::new(FirstPassFiles::begin(&member.directory));
-            noted.push(known.clone());
-            asked.archive_live(&repository, member, known, asked.snapshot(tags::PARTIAL, &Zoned::now())?, None)
+        if request.pause.is_zero() {
+            return describe_snapshots(&request.single_pass(&archiver, consistency)?, Some("`pause_secs` is 0"));
+        }
+
+        let mut tracked_files = Vec::new();
+        let partial = store_all_or_none(&archiver, &request.volumes, |member| {
+            let files = Arc::new(FirstPassFiles::start(&member.directory));
+            tracked_files.push(files.clone());
+            request.archive_live(&archiver, member, files, request.snapshot(tags::PARTIAL, &Zoned::now())?, None)
         })?;
-        let first = asked.volumes.iter().zip(noted).zip(partial);
-        let first: Vec<_> = first.map(|((member, noted), snapshot)| FirstPass { member, noted, snapshot }).collect();
-        let made = match asked.frozen_pass(&repository, &first, writers) {
-            Ok(made) => described(&made, None),
-            Err(why) => {
-                asked.live_pass(&repository, &first, copied).and_then(|made| described(&made, Some(&why.to_string())))
-            }
+
+        let passes = request.volumes.iter().zip(tracked_files).zip(partial);
+        let first_passes: Vec<_> =
+            passes.map(|((member, files), snapshot)| FirstPass { member, files, snapshot }).collect();
+        let result = match request.frozen_pass(&archiver, &first_passes, writers) {
+            Ok(snapshots) => describe_snapshots(&snapshots, None),
+            Err(error) => request
+                .live_pass(&archiver, &first_passes, consistency)
+                .and_then(|snapshots| describe_snapshots(&snapshots, Some(&error.to_string()))),
         };
-        // Retention deletes any that remain.
-        let _ = repository.delete_snapshots(&Vec::from_iter(first.iter().map(|first| first.snapshot.id)));
-        made
+
+        // If the snapshots of the first pass cannot be deleted now, retention deletes them later.
+        let _ = archiver.delete_snapshots(&Vec::from_iter(first_passes.iter().map(|pass| pass.snapshot.id)));
+        result
     }
 }
 
 impl Creation {
-    fn in_one_pass(&self, repository: &Archiver, copied: CopyConsistency) -> Result<Vec<SnapshotFile>> {
-        let at = Zoned::now();
-        all_or_none(repository, &self.volumes, |member| {
-            let snapshot = self.snapshot(&tags::of(copied, member.lineage, self.volumes.len()), &at)?;
-            self.archive_live(repository, member, Arc::new(FirstPassFiles::begin(&member.directory)), snapshot, None)
+    fn single_pass(&self, archiver: &Archiver, consistency: CopyConsistency) -> Result<Vec<SnapshotFile>> {
+        let time = Zoned::now();
+        store_all_or_none(archiver, &self.volumes, |member| {
+            let snapshot = self.snapshot(&tags::encode(consistency, member.lineage, self.volumes.len()), &time)?;
+            self.archive_live(archiver, member, Arc::new(FirstPassFiles::start(&member.directory)), snapshot, None)
         })
     }
 
     /// The second pass, from a copy of all volumes at one instant.
     fn frozen_pass(
         &self,
-        repository: &Archiver,
-        first: &[FirstPass<'_>],
+        archiver: &Archiver,
+        first_passes: &[FirstPass<'_>],
         writers: &mut dyn Writers,
     ) -> Result<Vec<SnapshotFile>> {
-        // Services wait for this thread during the pause, and the copies before it have to predict its speed.
-        let is_urgent = rustix::process::nice(-NICE).is_ok();
-        let captured = self.capture(first, writers);
-        if is_urgent {
+        // The priority is raised because services wait for this thread during the pause. The copies before the pause
+        // run at the same priority, so that their duration predicts that of the pause.
+        let is_priority_raised = rustix::process::nice(-NICE).is_ok();
+        let captured = self.capture(first_passes, writers);
+        if is_priority_raised {
             let _ = rustix::process::nice(NICE);
         }
-        let (at, captured) = captured?;
-        all_or_none(repository, first.iter().zip(captured), |(first, captured)| {
-            let snapshot = self.second_snapshot(first, CopyConsistency::Frozen, &at)?;
-            self.archive(repository, first.member, &captured, &captured.seen(), snapshot, Some(&first.snapshot))
+
+        let (time, captured) = captured?;
+        store_all_or_none(archiver, first_passes.iter().zip(captured), |(pass, captured)| {
+            let snapshot = self.second_snapshot(pass, CopyConsistency::Frozen, &time)?;
+            self.archive(archiver, pass.member, &captured, &captured.read_summary(), snapshot, Some(&pass.snapshot))
         })
     }
 
     /// The second pass if the writers could not be paused.
     fn live_pass(
         &self,
-        repository: &Archiver,
-        first: &[FirstPass<'_>],
-        copied: CopyConsistency,
+        archiver: &Archiver,
+        first_passes: &[FirstPass<'_>],
+        consistency: CopyConsistency,
     ) -> Result<Vec<SnapshotFile>> {
-        let at = Zoned::now();
-        all_or_none(repository, first, |first| {
-            let snapshot = self.second_snapshot(first, copied, &at)?;
-            self.archive_live(repository, first.member, first.noted.clone(), snapshot, Some(&first.snapshot))
+        let time = Zoned::now();
+        store_all_or_none(archiver, first_passes, |pass| {
+            let snapshot = self.second_snapshot(pass, consistency, &time)?;
+            self.archive_live(archiver, pass.member, pass.files.clone(), snapshot, Some(&pass.snapshot))
         })
     }
 
     /// Copies the changed files until that is fast enough for a pause, and then once more with the writers paused.
-    fn capture(&self, first: &[FirstPass<'_>], writers: &mut dyn Writers) -> Result<(Zoned, Vec<Captured>)> {
-        let copies = first.iter().map(|first| Ok(Copies::beside(&first.member.directory)?));
+    fn capture(&self, first_passes: &[FirstPass<'_>], writers: &mut dyn Writers) -> Result<(Zoned, Vec<Captured>)> {
+        let copies = first_passes.iter().map(|pass| Ok(Copies::beside(&pass.member.directory)?));
         let mut copies = copies.collect::<Result<Vec<_>>>()?;
-        let capture_all = |copies: &mut [Copies], longest: Duration| -> Result<Vec<Captured>> {
-            let until = Instant::now() + longest;
-            let volumes = first.iter().zip(copies);
-            volumes
-                .map(|(first, copies)| Ok(copies.capture(&self.source(first.member)?, &first.noted, until)?))
-                .collect()
-        };
-        let (mut pauses, mut failure) = (0, None);
+
+        let mut pause_count = 0;
+        let mut failure = None;
         for _ in 0..PRECOPIES_MAX {
             let started = Instant::now();
-            match capture_all(&mut copies, PRECOPY_MAX.max(self.pause)) {
+            match self.capture_all(first_passes, &mut copies, PRECOPY_MAX.max(self.pause)) {
                 Ok(_) => {}
-                Err(BackupError::Capture(frozen::CaptureError::Late)) => break,
-                Err(fault) => return Err(fault),
+                Err(BackupError::Capture(frozen::CaptureError::Timeout)) => break,
+                Err(error) => return Err(error),
             }
+
             // The engine needs the rest of the limit to pause the containers.
             if started.elapsed() > self.pause * 3 / 4 {
-                first.iter().zip(&mut copies).for_each(|(first, copies)| copies.skip_settled(&first.member.directory));
+                first_passes
+                    .iter()
+                    .zip(&mut copies)
+                    .for_each(|(pass, copies)| copies.skip_settled(&pass.member.directory));
                 continue;
             }
-            let paused = writers.pause().map_err(BackupError::Volume).and_then(|()| {
-                let (at, captured) = (Zoned::now(), capture_all(&mut copies, self.pause));
-                let resumed = writers.resume().map_err(BackupError::Volume);
-                captured.and_then(|captured| resumed.map(|()| (at, captured)))
+
+            let paused = writers.pause().and_then(|()| {
+                let time = Zoned::now();
+                let captured = self.capture_all(first_passes, &mut copies, self.pause);
+                let resumed = writers.resume();
+                captured.and_then(|captured| resumed.map(|()| (time, captured)))
             });
-            pauses += 1;
+            pause_count += 1;
+
             match paused {
-                Err(fault) if pauses < PAUSES_MAX => failure = Some(fault),
+                Err(error) if pause_count < PAUSES_MAX => failure = Some(error),
                 paused => return paused,
             }
         }
+
         Err(match failure {
-            Some(fault) => fault,
-            None => self.too_slow(first)?,
+            Some(error) => error,
+            None => self.pause_limit_error(first_passes)?,
         })
     }
 
-    fn too_slow(&self, first: &[FirstPass<'_>]) -> Result<BackupError> {
-        let (mut files, mut bytes) = (0, 0);
-        for first in first {
-            let changed = frozen::changed(&first.noted, &self.source(first.member)?);
-            (files, bytes) = (files + changed.0, bytes + changed.1);
+    /// Updates the copies of all volumes, and fails if that takes longer than `timeout`.
+    fn capture_all(
+        &self,
+        first_passes: &[FirstPass<'_>],
+        copies: &mut [Copies],
+        timeout: Duration,
+    ) -> Result<Vec<Captured>> {
+        let deadline = Instant::now() + timeout;
+        let volumes = first_passes.iter().zip(copies);
+        volumes.map(|(pass, copies)| Ok(copies.capture(&self.source(pass.member)?, &pass.files, deadline)?)).collect()
+    }
+
+    /// The error for changes that are too large to be copied within the pause limit.
+    fn pause_limit_error(&self, first_passes: &[FirstPass<'_>]) -> Result<BackupError> {
+        let mut files = 0;
+        let mut bytes = 0;
+        for pass in first_passes {
+            let (file_count, changed_bytes) = frozen::measure_changes(&pass.files, &self.source(pass.member)?);
+            files += file_count;
+            bytes += changed_bytes;
         }
+
         Ok(BackupError::Volume(format!(
             "checking {files} files and copying {} of changed files would exceed the pause limit of {:?}",
             Memory(bytes),
@@ -205,87 +232,101 @@ impl Creation {
         Ok(Volume::new(&member.directory, member.volume.volume.hyphenated(), &self.exclude)?)
     }
 
-    fn snapshot(&self, tags: &str, at: &Zoned) -> Result<SnapshotFile> {
+    fn snapshot(&self, tags: &str, time: &Zoned) -> Result<SnapshotFile> {
         let mut options = SnapshotOptions::default();
-        (options.host, options.command) = (Some(self.host.clone()), Some("orca backup create".to_owned()));
-        options.time = Some(at.clone());
+        options.host = Some(self.host.clone());
+        options.command = Some("orca backup create".to_owned());
+        options.time = Some(time.clone());
         Ok(options.add_tags(tags)?.to_snapshot()?)
     }
 
-    fn second_snapshot(&self, first: &FirstPass<'_>, copied: CopyConsistency, at: &Zoned) -> Result<SnapshotFile> {
-        let mut snapshot = self.snapshot(&tags::of(copied, first.member.lineage, self.volumes.len()), at)?;
-        // Both passes are one backup.
-        if let (Some(summary), Some(before)) = (&mut snapshot.summary, &first.snapshot.summary) {
-            add(summary, before);
+    fn second_snapshot(
+        &self,
+        pass: &FirstPass<'_>,
+        consistency: CopyConsistency,
+        time: &Zoned,
+    ) -> Result<SnapshotFile> {
+        let mut snapshot = self.snapshot(&tags::encode(consistency, pass.member.lineage, self.volumes.len()), time)?;
+        // Both passes belong to one backup, so its statistics include the data that the first pass added.
+        if let Some(summary) = &mut snapshot.summary
+            && let Some(first_summary) = &pass.snapshot.summary
+        {
+            add_growth(summary, first_summary);
         }
         Ok(snapshot)
     }
 
-    /// Reads the volume itself.
+    /// Stores a snapshot by reading the volume directly instead of a point-in-time copy.
     fn archive_live(
         &self,
-        repository: &Archiver,
+        archiver: &Archiver,
         member: &Member,
-        known: Arc<FirstPassFiles>,
+        files: Arc<FirstPassFiles>,
         snapshot: SnapshotFile,
         parent: Option<&SnapshotFile>,
     ) -> Result<SnapshotFile> {
-        let source = self.source(member)?.known_to(known);
-        self.archive(repository, member, &source, &source.seen(), snapshot, parent)
+        let source = self.source(member)?.tracked_by(files);
+        self.archive(archiver, member, &source, &source.read_summary(), snapshot, parent)
     }
 
     /// Stores all of `source`, or no snapshot.
     fn archive<S>(
         &self,
-        repository: &Archiver,
+        archiver: &Archiver,
         member: &Member,
         source: &S,
-        seen: &ReadSummary,
+        read_summary: &ReadSummary,
         snapshot: SnapshotFile,
         parent: Option<&SnapshotFile>,
     ) -> Result<SnapshotFile>
     where
         S: ReadSource<Open: Send, Iter: Send> + 'static,
     {
-        tell(&WorkerMessage::Reading(member.volume.clone()));
-        repository.archive(source, seen, &member.directory, &path_of(&member.volume), snapshot, parent)
+        send_message(&WorkerMessage::Reading(member.volume.clone()));
+        archiver.archive(source, read_summary, &member.directory, &snapshot_path(&member.volume), snapshot, parent)
     }
 }
 
 /// Stores a snapshot for each item. If one fails, the earlier ones are deleted.
-fn all_or_none<T>(
-    repository: &Archiver,
+fn store_all_or_none<T>(
+    archiver: &Archiver,
     items: impl IntoIterator<Item = T>,
     mut store: impl FnMut(T) -> Result<SnapshotFile>,
 ) -> Result<Vec<SnapshotFile>> {
-    let mut made = Vec::new();
+    let mut snapshots = Vec::new();
     for item in items {
         match store(item) {
-            Ok(snapshot) => made.push(snapshot),
-            Err(fault) => {
+            Ok(snapshot) => snapshots.push(snapshot),
+            Err(error) => {
                 // If they remain, their tags show that the set is incomplete.
-                let _ = repository.delete_snapshots(&Vec::from_iter(made.iter().map(|snapshot| snapshot.id)));
-                return Err(fault);
+                let _ = archiver.delete_snapshots(&Vec::from_iter(snapshots.iter().map(|snapshot| snapshot.id)));
+                return Err(error);
             }
         }
     }
-    Ok(made)
+
+    Ok(snapshots)
 }
 
-/// `why` is the reason that the snapshots are not point-in-time.
-fn described(made: &[SnapshotFile], why: Option<&str>) -> Result<Vec<Snapshot>> {
-    let unnamed = || BackupError::Volume("the repository did not store the snapshot's name".to_owned());
-    made.iter().map(|made| Ok(Snapshot { why: why.map(str::to_owned), ..known(made).ok_or_else(unnamed)? })).collect()
+/// Converts stored snapshots to Orca's metadata. `reason` explains why they are not point-in-time copies.
+fn describe_snapshots(files: &[SnapshotFile], reason: Option<&str>) -> Result<Vec<Snapshot>> {
+    let mut snapshots = Vec::new();
+    for file in files {
+        let snapshot = parse_snapshot(file)
+            .ok_or_else(|| BackupError::Volume("the repository did not store the snapshot's name".to_owned()))?;
+        snapshots.push(Snapshot { why: reason.map(str::to_owned), ..snapshot });
+    }
+    Ok(snapshots)
 }
 
 /// Adds the growth of the repository in the first pass.
-fn add(summary: &mut SnapshotSummary, before: &SnapshotSummary) {
-    summary.data_blobs += before.data_blobs;
-    summary.tree_blobs += before.tree_blobs;
-    summary.data_added += before.data_added;
-    summary.data_added_packed += before.data_added_packed;
-    summary.data_added_files += before.data_added_files;
-    summary.data_added_files_packed += before.data_added_files_packed;
-    summary.data_added_trees += before.data_added_trees;
-    summary.data_added_trees_packed += before.data_added_trees_packed;
+fn add_growth(summary: &mut SnapshotSummary, first_summary: &SnapshotSummary) {
+    summary.data_blobs += first_summary.data_blobs;
+    summary.tree_blobs += first_summary.tree_blobs;
+    summary.data_added += first_summary.data_added;
+    summary.data_added_packed += first_summary.data_added_packed;
+    summary.data_added_files += first_summary.data_added_files;
+    summary.data_added_files_packed += first_summary.data_added_files_packed;
+    summary.data_added_trees += first_summary.data_added_trees;
+    summary.data_added_trees_packed += first_summary.data_added_trees_packed;
 }

@@ -14,13 +14,13 @@ use rustic_core::repofile::Node;
 
 /// A file whose change time precedes the backup by this much has not changed since. File systems with old inodes record
 /// whole seconds.
-const SLACK: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// The resolution of file times on file systems that record fractions of a second, with a margin.
-const TICK: Duration = Duration::from_millis(50);
-/// For a file of this size, waiting up to [`SLACK`] is cheaper than copying it and reading it again.
-const WORTH_WAITING: u64 = 32 << 20;
+const FILE_TIME_RESOLUTION: Duration = Duration::from_millis(50);
+/// For a file of this size, waiting up to [`SETTLE_TIME`] is cheaper than copying it and reading it again.
+const WAIT_SIZE_MIN: u64 = 32 << 20;
 /// Maximum files to track. Further files count as changed.
-const KNOWN_MAX: usize = 2_000_000;
+const TRACKED_FILES_MAX: usize = 2_000_000;
 
 /// The files that a backup of a volume in use has certainly stored in their current form, because they last changed
 /// before it started.
@@ -30,54 +30,60 @@ const KNOWN_MAX: usize = 2_000_000;
 /// time unchanged.
 #[derive(Debug)]
 pub struct FirstPassFiles {
-    begun: Timestamp,
-    keys: RandomState,
+    started_at: Timestamp,
+    /// Hashes a file's path and metadata, so that each file takes only 8 bytes.
+    hasher: RandomState,
     files: Mutex<HashSet<u64>>,
 }
 
 impl FirstPassFiles {
-    /// To be called before anything is read.
-    pub fn begin(volume: &Path) -> FirstPassFiles {
-        let begun = Timestamp::now();
+    /// Must be called before any file of the volume is read.
+    pub fn start(volume: &Path) -> FirstPassFiles {
+        let started_at = Timestamp::now();
         // A memory-mapped write updates a file's time only if the page was flushed before. If the sync fails, two
         // backups may treat such a file as unchanged, which does not justify failing the backup.
         let _ = File::open(volume).map(|directory| rustix::fs::syncfs(&directory));
-        FirstPassFiles { begun, keys: RandomState::new(), files: Mutex::default() }
+        FirstPassFiles { started_at, hasher: RandomState::new(), files: Mutex::default() }
     }
 
-    fn key(&self, path: &Path, node: &Node) -> u64 {
+    fn fingerprint(&self, path: &Path, node: &Node) -> u64 {
         let meta = &node.meta;
-        self.keys.hash_one((path, node.is_file(), meta.ctime, meta.mtime, meta.size, meta.inode))
+        self.hasher.hash_one((path, node.is_file(), meta.ctime, meta.mtime, meta.size, meta.inode))
     }
 
     /// Whether any further change to the file will change its time. Waits until a write that set the time has finished.
-    fn settle(&self, changed: Timestamp, size: u64) -> bool {
-        if size >= WORTH_WAITING && changed.subsec_nanosecond() != 0 && changed < self.begun - TICK {
-            let left = Duration::try_from((changed + SLACK).duration_since(Timestamp::now()));
-            std::thread::sleep(left.unwrap_or_default().min(SLACK));
+    fn wait_until_settled(&self, changed_at: Timestamp, size: u64) -> bool {
+        if size >= WAIT_SIZE_MIN
+            && changed_at.subsec_nanosecond() != 0
+            && changed_at < self.started_at - FILE_TIME_RESOLUTION
+        {
+            let remaining = Duration::try_from((changed_at + SETTLE_TIME).duration_since(Timestamp::now()));
+            std::thread::sleep(remaining.unwrap_or_default().min(SETTLE_TIME));
             return true;
         }
-        changed < self.begun - SLACK
+        changed_at < self.started_at - SETTLE_TIME
     }
 
-    pub fn note(&self, path: &Path, node: &mut Node) {
-        let is_settled = node.meta.ctime.is_some_and(|changed| self.settle(changed, node.meta.size));
+    /// Records a file that is about to be stored. A file that may still change unnoticed is not recorded, and its node
+    /// gets the backup's start time as its change time.
+    pub fn record(&self, path: &Path, node: &mut Node) {
+        let is_settled = node.meta.ctime.is_some_and(|changed_at| self.wait_until_settled(changed_at, node.meta.size));
         if !is_settled {
-            node.meta.ctime = Some(self.begun);
+            node.meta.ctime = Some(self.started_at);
             return;
         }
         let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
-        if files.len() < KNOWN_MAX {
-            files.insert(self.key(path, node));
+        if files.len() < TRACKED_FILES_MAX {
+            files.insert(self.fingerprint(path, node));
         }
     }
 
-    fn has(&self, path: &Path, node: &Node) -> bool {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner).contains(&self.key(path, node))
+    fn contains_file(&self, path: &Path, node: &Node) -> bool {
+        self.files.lock().unwrap_or_else(PoisonError::into_inner).contains(&self.fingerprint(path, node))
     }
 
     /// Whether the current version of a file is missing from the first pass.
     pub fn is_changed<O>(&self, entry: &ReadSourceEntry<O>) -> bool {
-        entry.node.is_file() && !self.has(&entry.path, &entry.node)
+        entry.node.is_file() && !self.contains_file(&entry.path, &entry.node)
     }
 }

@@ -1,8 +1,9 @@
-//! A point-in-time copy of a volume on a file system without snapshots. The volume is backed up while it is written to. Then
-//! its writers are paused while every file is examined again and the changed files are copied. Unchanged files are already in
-//! the repository.
+//! A point-in-time copy of a volume on a file system without snapshots. The volume is backed up while it is written to.
+//! Then its writers are paused while every file is examined again and the changed files are copied. Unchanged files are
+//! already in the repository.
 //!
-//! The changed files are also copied before the pause, so the pause only has to compare them and write the blocks that differ.
+//! The changed files are also copied before the pause, so the pause only has to compare them and write the blocks that
+//! differ.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -19,34 +20,41 @@ use rustix::io::Errno;
 
 use crate::first_pass::FirstPassFiles;
 use crate::source::{ReadSummary, Volume};
-use crate::store::{brief, reserve};
+use crate::store::{reserved_space, short_message};
 
 /// Bytes copied between deadline checks.
-const CHUNK: u64 = 32 << 20;
+const CHUNK_BYTES: u64 = 32 << 20;
 /// Copies are block-aligned, so that a file system that shares blocks can share them.
-const BLOCK: u64 = 4096;
+const BLOCK_BYTES: u64 = 4096;
 /// Bytes that are compared at a time. Both buffers fit in the processor's cache.
-const COMPARED: usize = 128 << 10;
-/// A copy has room for its file to double in size, and for at least this many bytes. Unused room is a hole.
+const COMPARE_BYTES: usize = 128 << 10;
+/// A copy has capacity for its file to double in size, and for at least this many bytes. Unused capacity is a hole.
 const CAPACITY_MIN: u64 = 1 << 20;
 
 /// The number of files, and the total size of those that changed since the first pass.
-pub fn changed(known: &FirstPassFiles, volume: &Volume) -> (usize, u64) {
-    let size = |entry: ReadSourceEntry<_>| if known.is_changed(&entry) { entry.node.meta.size } else { 0 };
-    volume.entries().flatten().map(size).fold((0, 0), |(files, bytes), size| (files + 1, bytes + size))
+pub fn measure_changes(first_pass: &FirstPassFiles, volume: &Volume) -> (usize, u64) {
+    let mut file_count = 0;
+    let mut changed_bytes = 0;
+    for entry in volume.entries().flatten() {
+        file_count += 1;
+        if first_pass.is_changed(&entry) {
+            changed_bytes += entry.node.meta.size;
+        }
+    }
+    (file_count, changed_bytes)
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum CaptureError {
     #[error("copying the changed files exceeded the pause limit")]
-    Late,
+    Timeout,
     #[error("there is not enough free disk space to copy the changed files")]
-    Space,
+    InsufficientSpace,
     #[error("{0}")]
     Other(String),
 }
 
-fn other(path: &Path, error: impl std::fmt::Display) -> CaptureError {
+fn copy_error(path: &Path, error: impl std::fmt::Display) -> CaptureError {
     CaptureError::Other(format!("{} cannot be copied: {error}", path.display()))
 }
 
@@ -56,7 +64,7 @@ pub struct Captured {
     entries: Mutex<Vec<Entry>>,
     size: u64,
     copies: Arc<File>,
-    seen: Arc<ReadSummary>,
+    read_summary: Arc<ReadSummary>,
 }
 
 #[derive(Debug)]
@@ -66,19 +74,21 @@ struct Entry {
     copy: Option<EntryLocation>,
 }
 
+/// The position of one file's copy within the file that holds all copies.
 #[derive(Debug, Clone, Copy)]
 struct EntryLocation {
-    at: u64,
+    offset: u64,
     size: u64,
 }
 
 impl Captured {
-    pub fn seen(&self) -> Arc<ReadSummary> {
-        self.seen.clone()
+    pub fn read_summary(&self) -> Arc<ReadSummary> {
+        self.read_summary.clone()
     }
 }
 
-/// Copies of a volume's changed files, in one unnamed file: creating a file for each takes longer than copying a small one.
+/// Copies of a volume's changed files, in one unnamed file: creating a file for each takes longer than copying a small
+/// one.
 pub struct Copies {
     file: Arc<File>,
     /// The file system shares blocks between files, which is faster than comparing them.
@@ -92,22 +102,22 @@ pub struct Copies {
 /// The copy of one file from an earlier capture.
 #[derive(Clone, Copy)]
 struct Slot {
-    place: EntryLocation,
+    location: EntryLocation,
     capacity: u64,
     is_complete: bool,
 }
 
 /// The limits of one capture.
 struct Budget {
-    until: Instant,
+    deadline: Instant,
     /// Bytes of free disk space.
-    room: u64,
+    free_bytes: u64,
 }
 
 impl Budget {
-    fn spend(&mut self, bytes: u64) -> Result<(), CaptureError> {
-        self.room = self.room.checked_sub(bytes).ok_or(CaptureError::Space)?;
-        if Instant::now() >= self.until { Err(CaptureError::Late) } else { Ok(()) }
+    fn consume(&mut self, bytes: u64) -> Result<(), CaptureError> {
+        self.free_bytes = self.free_bytes.checked_sub(bytes).ok_or(CaptureError::InsufficientSpace)?;
+        if Instant::now() >= self.deadline { Err(CaptureError::Timeout) } else { Ok(()) }
     }
 }
 
@@ -115,175 +125,202 @@ impl Copies {
     /// The copies are stored on the file system of the volume's parent directory.
     pub fn beside(volume: &Path) -> Result<Copies, CaptureError> {
         let directory = volume.parent().unwrap_or(volume);
-        let create = || tempfile::tempfile_in(directory).map_err(|error| other(volume, error));
-        let file = create()?;
-        let can_clone = rustix::fs::ioctl_ficlone(create()?, &file).is_ok();
+        let file = tempfile::tempfile_in(directory).map_err(|error| copy_error(volume, error))?;
+        let probe = tempfile::tempfile_in(directory).map_err(|error| copy_error(volume, error))?;
+        let can_clone = rustix::fs::ioctl_ficlone(probe, &file).is_ok();
         Ok(Copies { file: file.into(), can_clone, end: 0, slots: HashMap::new(), settled: None })
     }
 
     /// Lets later captures skip the files that have stopped changing. This flushes the file system, so it can be slow.
     pub fn skip_settled(&mut self, volume: &Path) {
-        self.settled.get_or_insert_with(|| FirstPassFiles::begin(volume));
+        self.settled.get_or_insert_with(|| FirstPassFiles::start(volume));
     }
 
-    /// Lists the volume and updates the copies of the files that are not `known`. Invalidates earlier captures.
+    /// Lists the volume and updates the copies of the files that changed since the first pass. Invalidates earlier
+    /// captures.
     pub fn capture(
         &mut self,
         volume: &Volume,
-        known: &FirstPassFiles,
-        until: Instant,
+        first_pass: &FirstPassFiles,
+        deadline: Instant,
     ) -> Result<Captured, CaptureError> {
-        let at = Timestamp::now();
-        let scratch = |error: io::Error| CaptureError::Other(format!("the changed files cannot be copied: {error}"));
-        let disk = rustix::fs::fstatvfs(&*self.file).map_err(|error| scratch(error.into()))?;
-        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-        let mut budget = Budget { until, room: bytes(disk.f_bavail).saturating_sub(reserve(bytes(disk.f_blocks))) };
-        // Files with several names, by inode.
-        let mut linked = HashMap::new();
+        let captured_at = Timestamp::now();
+        let disk = rustix::fs::fstatvfs(&*self.file)
+            .map_err(io::Error::from)
+            .map_err(|error| CaptureError::Other(format!("the changed files cannot be copied: {error}")))?;
+        let available_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let disk_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
+        let mut budget = Budget { deadline, free_bytes: available_bytes.saturating_sub(reserved_space(disk_bytes)) };
+
+        // A file with several hard links is copied once, so its copy is looked up by inode.
+        let mut hard_links = HashMap::new();
         let mut entries = Vec::new();
         for entry in volume.entries() {
-            let entry = entry.map_err(|error| CaptureError::Other(brief(&error)))?;
+            let entry = entry.map_err(|error| CaptureError::Other(short_message(&error)))?;
             let meta = &entry.node.meta;
             let inode = (meta.links > 1).then_some((meta.device_id, meta.inode));
-            let copy = match inode.and_then(|inode| linked.get(&inode)) {
-                _ if !known.is_changed(&entry) => None,
-                Some(place) => Some(*place),
-                None => self.take(&entry, &mut budget)?,
+            let copy = match inode.and_then(|inode| hard_links.get(&inode)) {
+                _ if !first_pass.is_changed(&entry) => None,
+                Some(location) => Some(*location),
+                None => self.refresh_copy(&entry, &mut budget)?,
             };
-            linked.extend(inode.zip(copy));
+            hard_links.extend(inode.zip(copy));
             let ReadSourceEntry { path, mut node, .. } = entry;
             if copy.is_some() {
-                // See `Known`.
-                node.meta.ctime = Some(at);
+                // This change time matches no file, so the next backup reads the file again. See `FirstPassFiles`.
+                node.meta.ctime = Some(captured_at);
             }
             entries.push(Entry { path, node, copy });
-            budget.spend(0)?;
+
+            // This checks the deadline even if nothing was copied.
+            budget.consume(0)?;
         }
+
         let size = entries.iter().map(|entry| entry.node.meta.size).sum();
-        Ok(Captured { entries: entries.into(), size, copies: self.file.clone(), seen: volume.seen() })
+        Ok(Captured { entries: entries.into(), size, copies: self.file.clone(), read_summary: volume.read_summary() })
     }
 
     /// Makes the copy of a file current. Returns `None` if the file no longer exists.
-    fn take<O>(
+    fn refresh_copy<O>(
         &mut self,
         entry: &ReadSourceEntry<O>,
         budget: &mut Budget,
     ) -> Result<Option<EntryLocation>, CaptureError> {
-        let (path, size) = (&entry.path, entry.node.meta.size);
+        let path = &entry.path;
+        let size = entry.node.meta.size;
         let earlier = self.slots.get(path).copied();
         if let Some(settled) = &self.settled {
             if let Some(slot) = earlier.filter(|slot| slot.is_complete && !settled.is_changed(entry)) {
-                return Ok(Some(slot.place));
+                return Ok(Some(slot.location));
             }
-            settled.note(path, &mut entry.node.clone());
+            settled.record(path, &mut entry.node.clone());
         }
+
         let file = match File::open(path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(other(path, error)),
+            Err(error) => return Err(copy_error(path, error)),
         };
-        // Comparing would read the holes of a sparse file.
-        let is_dense = || rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(0)).map_or(true, |hole| hole >= size);
-        let reused = earlier.filter(|slot| !self.can_clone && size <= slot.capacity && is_dense());
-        let (at, capacity) = match reused {
-            Some(slot) => (slot.place.at, slot.capacity),
-            None => self.allocate(size).map_err(|error| other(path, error))?,
+
+        // The copy of a sparse file is not reused, because comparing it would read the holes.
+        let reused = earlier.filter(|slot| !self.can_clone && size <= slot.capacity && is_dense(&file, size));
+        let (offset, capacity) = match reused {
+            Some(slot) => (slot.location.offset, slot.capacity),
+            None => self.allocate(size).map_err(|error| copy_error(path, error))?,
         };
-        let place = EntryLocation { at, size };
-        self.slots.insert(path.clone(), Slot { place, capacity, is_complete: false });
+        let location = EntryLocation { offset, size };
+        self.slots.insert(path.clone(), Slot { location, capacity, is_complete: false });
+
         let copied = match reused {
-            Some(_) => self.update(&file, place, budget),
-            None => self.copy(&file, place, budget),
+            Some(_) => self.update(&file, location, budget),
+            None => self.copy(&file, location, budget),
         };
         copied.map_err(|error| match error {
-            Stopped::By(fault) => fault,
-            Stopped::Error(error) => other(path, error),
+            CopyError::Budget(error) => error,
+            CopyError::Io(error) => copy_error(path, error),
         })?;
-        self.slots.insert(path.clone(), Slot { place, capacity, is_complete: true });
-        Ok(Some(place))
+        self.slots.insert(path.clone(), Slot { location, capacity, is_complete: true });
+
+        Ok(Some(location))
     }
 
     /// Appends a hole for a file of this size, and returns its offset and length.
     fn allocate(&mut self, size: u64) -> io::Result<(u64, u64)> {
-        let (at, capacity) = (self.end, size.saturating_mul(2).max(CAPACITY_MIN).next_multiple_of(BLOCK));
-        self.file.set_len(at.saturating_add(capacity))?;
-        self.end = at + capacity;
-        Ok((at, capacity))
+        let offset = self.end;
+        let capacity = size.saturating_mul(2).max(CAPACITY_MIN).next_multiple_of(BLOCK_BYTES);
+        self.file.set_len(offset.saturating_add(capacity))?;
+        self.end = offset + capacity;
+        Ok((offset, capacity))
     }
 
     /// Rewrites the parts of an earlier copy that differ from the file.
     fn update(
         &self,
         file: &File,
-        EntryLocation { at, size }: EntryLocation,
+        EntryLocation { offset, size }: EntryLocation,
         budget: &mut Budget,
-    ) -> Result<(), Stopped> {
-        let most = |left: u64| usize::try_from(left).unwrap_or(usize::MAX).min(COMPARED);
-        let (mut new, mut old) = (vec![0; most(size)], vec![0; most(size)]);
-        let mut done = 0;
-        while done < size {
-            let read = file.read_at(&mut new[..most(size - done)], done)?;
-            // It was truncated, so its writer is not paused yet.
+    ) -> Result<(), CopyError> {
+        let mut new = vec![0; compare_length(size)];
+        let mut old = vec![0; compare_length(size)];
+        let mut position = 0;
+        while position < size {
+            let read = file.read_at(&mut new[..compare_length(size - position)], position)?;
+            // The file was truncated, so its writer is not paused yet and a later capture will copy it.
             if read == 0 {
                 break;
             }
-            self.file.read_exact_at(&mut old[..read], at + done)?;
+            self.file.read_exact_at(&mut old[..read], offset + position)?;
             let differs = new[..read] != old[..read];
-            budget.spend(if differs { read as u64 } else { 0 }).map_err(Stopped::By)?;
+            budget.consume(if differs { read as u64 } else { 0 }).map_err(CopyError::Budget)?;
             if differs {
-                self.file.write_all_at(&new[..read], at + done)?;
+                self.file.write_all_at(&new[..read], offset + position)?;
             }
-            done += read as u64;
+            position += read as u64;
         }
+
         Ok(())
     }
 
-    /// Preserves holes.
+    /// Copies a file to an unused location, and preserves its holes.
     fn copy(
         &self,
         mut file: &File,
-        EntryLocation { at, size }: EntryLocation,
+        EntryLocation { offset, size }: EntryLocation,
         budget: &mut Budget,
-    ) -> Result<(), Stopped> {
+    ) -> Result<(), CopyError> {
         let mut copies = &*self.file;
-        let mut done = 0;
-        while done < size {
-            let from = match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(done)) {
-                Ok(from) => from,
+        let mut position = 0;
+        while position < size {
+            let data_start = match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(position)) {
+                Ok(data_start) => data_start,
                 // Nothing but a hole is left.
                 Err(Errno::NXIO) => break,
-                Err(error) => return Err(Stopped::Error(error.into())),
+                Err(error) => return Err(CopyError::Io(error.into())),
             };
-            let to = match rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(from)) {
-                Ok(to) => to,
-                // It was truncated, so its writer is not paused yet.
+
+            let data_end = match rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(data_start)) {
+                Ok(data_end) => data_end,
+                // The file was truncated, so its writer is not paused yet and a later capture will copy it.
                 Err(Errno::NXIO) => break,
-                Err(error) => return Err(Stopped::Error(error.into())),
+                Err(error) => return Err(CopyError::Io(error.into())),
             };
-            let length = to.min(size).saturating_sub(from).min(CHUNK);
-            budget.spend(length).map_err(Stopped::By)?;
-            file.seek(io::SeekFrom::Start(from))?;
-            copies.seek(io::SeekFrom::Start(at + from))?;
+
+            let length = data_end.min(size).saturating_sub(data_start).min(CHUNK_BYTES);
+            budget.consume(length).map_err(CopyError::Budget)?;
+            file.seek(io::SeekFrom::Start(data_start))?;
+            copies.seek(io::SeekFrom::Start(offset + data_start))?;
             io::copy(&mut file.take(length), &mut copies)?;
-            done = from + length.max(1);
+            position = data_start + length.max(1);
         }
+
         Ok(())
     }
 }
 
-enum Stopped {
-    By(CaptureError),
-    Error(io::Error),
+/// Whether the first `size` bytes of the file have no hole.
+fn is_dense(file: &File, size: u64) -> bool {
+    rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(0)).map_or(true, |hole| hole >= size)
 }
 
-impl From<io::Error> for Stopped {
-    fn from(error: io::Error) -> Stopped {
-        Stopped::Error(error)
+/// The number of bytes to compare next.
+fn compare_length(remaining: u64) -> usize {
+    usize::try_from(remaining).unwrap_or(usize::MAX).min(COMPARE_BYTES)
+}
+
+/// The reason that the copy of a file was not completed.
+enum CopyError {
+    Budget(CaptureError),
+    Io(io::Error),
+}
+
+impl From<io::Error> for CopyError {
+    fn from(error: io::Error) -> CopyError {
+        CopyError::Io(error)
     }
 }
 
 impl ReadSource for Captured {
-    type Open = Opening;
+    type Open = UnopenedFile;
     type Iter = Entries;
 
     fn size(&self) -> RusticResult<Option<u64>> {
@@ -293,46 +330,46 @@ impl ReadSource for Captured {
     /// The entries can be taken only once.
     fn entries(&self) -> Entries {
         let entries = std::mem::take(&mut *self.entries.lock().unwrap_or_else(PoisonError::into_inner));
-        Entries { entries: entries.into_iter(), copies: self.copies.clone(), seen: self.seen.clone() }
+        Entries { entries: entries.into_iter(), copies: self.copies.clone(), read_summary: self.read_summary.clone() }
     }
 }
 
 pub struct Entries {
     entries: std::vec::IntoIter<Entry>,
     copies: Arc<File>,
-    seen: Arc<ReadSummary>,
+    read_summary: Arc<ReadSummary>,
 }
 
 impl Iterator for Entries {
-    type Item = RusticResult<ReadSourceEntry<Opening>>;
+    type Item = RusticResult<ReadSourceEntry<UnopenedFile>>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let Entry { path, node, copy } = self.entries.next()?;
-        let copy = copy.map(|place| Copy { copies: self.copies.clone(), place });
-        let open = Opening { path: path.clone(), copy, seen: self.seen.clone() };
+        let copy = copy.map(|location| FileCopy { copies: self.copies.clone(), location });
+        let open = UnopenedFile { path: path.clone(), copy, read_summary: self.read_summary.clone() };
         Some(Ok(ReadSourceEntry { path, node, open: Some(open) }))
     }
 }
 
 /// A file that the repository does not have yet.
 #[derive(Debug)]
-pub struct Opening {
+pub struct UnopenedFile {
     path: PathBuf,
-    copy: Option<Copy>,
-    seen: Arc<ReadSummary>,
+    copy: Option<FileCopy>,
+    read_summary: Arc<ReadSummary>,
 }
 
-impl ReadSourceOpen for Opening {
-    type Reader = Reading;
+impl ReadSourceOpen for UnopenedFile {
+    type Reader = FileReader;
 
-    fn open(self) -> RusticResult<Reading> {
-        let Opening { path, copy, seen } = self;
+    fn open(self) -> RusticResult<FileReader> {
+        let UnopenedFile { path, copy, read_summary } = self;
         match copy {
-            Some(copy) => Ok(Reading { copy, seen }),
-            // The volume's current content is from a different point in time.
+            Some(copy) => Ok(FileReader { copy, read_summary }),
+            // The file cannot be read from the volume instead, because its content is from a different point in time.
             None => {
                 let text = format!("{} was not copied", path.display());
-                seen.fault(text.clone());
+                read_summary.record_error(text.clone());
                 Err(RusticError::new(ErrorKind::InputOutput, text))
             }
         }
@@ -341,30 +378,30 @@ impl ReadSourceOpen for Opening {
 
 /// A part of the file with the copies.
 #[derive(Debug)]
-struct Copy {
+struct FileCopy {
     copies: Arc<File>,
-    place: EntryLocation,
+    location: EntryLocation,
 }
 
 #[derive(Debug)]
-pub struct Reading {
-    copy: Copy,
-    seen: Arc<ReadSummary>,
+pub struct FileReader {
+    copy: FileCopy,
+    read_summary: Arc<ReadSummary>,
 }
 
-impl Read for Reading {
+impl Read for FileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let Copy { copies, place } = &mut self.copy;
-        let most = usize::try_from(place.size).unwrap_or(usize::MAX).min(buffer.len());
-        match copies.read_at(&mut buffer[..most], place.at) {
+        let FileCopy { copies, location } = &mut self.copy;
+        let length = usize::try_from(location.size).unwrap_or(usize::MAX).min(buffer.len());
+        match copies.read_at(&mut buffer[..length], location.offset) {
             Ok(read) => {
-                place.at += read as u64;
-                place.size -= read as u64;
+                location.offset += read as u64;
+                location.size -= read as u64;
                 Ok(read)
             }
             Err(error) => {
                 if error.kind() != io::ErrorKind::Interrupted {
-                    self.seen.fault(format!("cannot read the copy of the changed files: {error}"));
+                    self.read_summary.record_error(format!("cannot read the copy of the changed files: {error}"));
                 }
                 Err(error)
             }

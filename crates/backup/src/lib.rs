@@ -64,7 +64,7 @@ pub struct Job {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Task {
-    /// Creates the repository if there is none. Results in [`Outcome::Made`].
+    /// Creates the repository if there is none. Results in [`Outcome::Created`].
     Create(Creation),
     /// Results in [`Outcome::Listed`], oldest first.
     List,
@@ -84,7 +84,7 @@ pub enum Task {
     /// [`Outcome::Done`].
     Forget { keep: RetentionPolicy, host: String },
     /// Backs up the cluster state, which follows on standard input. Creates the repository if there is none. Results in
-    /// [`Outcome::StateMade`].
+    /// [`Outcome::StateCreated`].
     CreateState { host: String, at: Timestamp, bytes: u64 },
     /// Sends the state in [`WorkerMessage::Bytes`]. Results in [`Outcome::Done`].
     ReadState { id: String },
@@ -104,17 +104,17 @@ pub enum WorkerMessage {
     Bytes(Opaque),
     /// Further progress is about this volume.
     Reading(VolumeName),
-    /// The containers that write to the volumes are to be paused. Waits for an [`WorkerInput`].
+    /// Requests a pause of the containers that write to the volumes. The worker waits for a [`WorkerInput`].
     Pause,
-    /// They can be resumed. Waits for an [`WorkerInput`], which fails if they were not paused until now.
+    /// Requests that the containers are resumed. The [`WorkerInput`] is a failure if they did not stay paused.
     Resume,
-    /// Waits for an [`WorkerInput`], which fails if a container can write to the volumes.
+    /// Queries whether the volumes are unused. The [`WorkerInput`] is a failure if a container can write to them.
     CheckIdle,
     Ended(Outcome),
     Failed(String),
 }
 
-/// A message to the worker process after its job.
+/// The parent's response to a request of the worker process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerInput {
     Done,

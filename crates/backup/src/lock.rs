@@ -17,19 +17,19 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{Cipher, hash, unencodable};
+use crate::codec::{Cipher, encoding_error, hash};
 use crate::store::Store;
 
-const REFRESH_EVERY: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Until a lock is this old, its holder relies on it without reading the repository.
-const TRUSTED_FOR: Duration = Duration::from_secs(60);
+const TRUSTED_AGE_MAX: Duration = Duration::from_secs(60);
 /// The age at which one of Orca's locks is stale. It limits how long a crashed machine blocks the others.
-const STALE_ORCA: Duration = Duration::from_secs(2 * 60);
+const ORCA_STALE_AGE: Duration = Duration::from_secs(2 * 60);
 /// The age at which restic considers any lock stale.
-const STALE_RESTIC: Duration = Duration::from_secs(30 * 60);
+const RESTIC_STALE_AGE: Duration = Duration::from_secs(30 * 60);
 /// The average time between attempts. It varies, so that two processes do not collide repeatedly.
-const RETRY_EVERY: Duration = Duration::from_secs(1);
-/// Listings that may be outdated by other holders' refreshes before an attempt counts as failed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the locks are listed before an attempt fails. A listing is outdated if a holder refreshes its lock.
 const LISTINGS_MAX: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,9 +48,9 @@ pub enum LockError {
     )]
     Conflict(String),
     /// The repository may be read-only or full.
-    #[error("{}", crate::store::brief(.0))]
+    #[error("{}", crate::store::short_message(.0))]
     Unwritable(Box<RusticError>),
-    #[error("{}", crate::store::brief(.0))]
+    #[error("{}", crate::store::short_message(.0))]
     Store(#[from] Box<RusticError>),
 }
 
@@ -64,7 +64,7 @@ struct Lease {
     store: Arc<dyn Store>,
     cipher: Cipher,
     mode: Mode,
-    /// `None` once the lock is lost or released.
+    /// The ID of the lock file and the time at which it was written. `None` once the lock is lost or released.
     current: Mutex<Option<(Id, Timestamp)>>,
 }
 
@@ -84,16 +84,17 @@ pub struct LockFile {
     pub orca_pid_scope: Option<String>,
 }
 
-/// A store that refuses changes once the lock is lost, for a prune that was stopped and continues.
-struct Guarded(Arc<Lease>);
+/// A store that refuses changes once the lock is lost. It protects against a prune that was suspended for longer than
+/// its lock was valid.
+struct GuardedStore(Arc<Lease>);
 
 impl Mode {
-    /// How long to wait for conflicting locks. A backup outlasts the lock of a crashed prune. Retention gives up sooner,
-    /// because it runs again after the next backup.
+    /// How long to wait for conflicting locks. A backup outlasts the lock of a crashed prune. Retention gives up
+    /// sooner, because it runs again after the next backup.
     pub fn wait_max(self) -> Duration {
         match self {
             _ if cfg!(test) => Duration::ZERO,
-            Mode::Shared => STALE_ORCA + REFRESH_EVERY,
+            Mode::Shared => ORCA_STALE_AGE + REFRESH_INTERVAL,
             Mode::Exclusive => Duration::from_secs(20),
         }
     }
@@ -106,19 +107,21 @@ impl Lock {
         loop {
             match lease.try_acquire() {
                 Err(LockError::Conflict(_)) if Instant::now() < deadline => {
-                    thread::sleep(RETRY_EVERY.mul_f64(0.5 + rand::random::<f64>()));
+                    thread::sleep(RETRY_INTERVAL.mul_f64(0.5 + rand::random::<f64>()));
                 }
                 result => break result?,
             }
         }
+
         let (stop, stopped) = mpsc::channel();
-        let refreshed = lease.clone();
+        let shared_lease = lease.clone();
         thread::spawn(move || {
-            while stopped.recv_timeout(REFRESH_EVERY) == Err(RecvTimeoutError::Timeout) {
+            while stopped.recv_timeout(REFRESH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // A failed refresh is repeated, and `confirm` reports a lost lock.
-                let _ = refreshed.check(Timestamp::now(), Duration::ZERO);
+                let _ = shared_lease.check(Timestamp::now(), Duration::ZERO);
             }
         });
+
         Ok(Lock { lease, _stop_refreshing: stop })
     }
 
@@ -128,12 +131,12 @@ impl Lock {
     }
 
     pub fn confirm_at(&self, now: Timestamp) -> RusticResult<()> {
-        self.lease.check(now, TRUSTED_FOR)
+        self.lease.check(now, TRUSTED_AGE_MAX)
     }
 
     /// The store, writable only while the lock is held.
     pub fn guarded_store(&self) -> Arc<dyn WriteBackend> {
-        Arc::new(Guarded(self.lease.clone()))
+        Arc::new(GuardedStore(self.lease.clone()))
     }
 }
 
@@ -165,7 +168,7 @@ impl Lease {
             for (id, _) in self.store.list_locks()?.into_iter().filter(|(id, size)| Some(*id) != own && *size > 0) {
                 match self.store.read_lock(&id)? {
                     Some(content) => self.check_other(&id, &content)?,
-                    // Its successor may be missing from the listing.
+                    // The holder has replaced this lock, and the new one may be missing from the listing.
                     None => is_outdated = true,
                 }
             }
@@ -173,6 +176,7 @@ impl Lease {
                 return Ok(());
             }
         }
+
         Err(LockError::Conflict("a process that replaces its lock continuously".to_owned()))
     }
 
@@ -185,11 +189,13 @@ impl Lease {
                 Mode::Exclusive => Err(LockError::Conflict(format!("the writer of the unreadable file locks/{id}…"))),
             };
         };
+
         let conflicts = other.exclusive || self.mode == Mode::Exclusive;
         if other.is_stale(&LockFile::new(self.mode, Timestamp::now())) {
             let removed = self.store.remove_lock(id);
             return if conflicts { removed.map_err(LockError::Unwritable) } else { Ok(()) };
         }
+
         if conflicts {
             let LockFile { time, hostname, pid, .. } = &other;
             return Err(LockError::Conflict(format!("PID {pid} on {hostname} (lock refreshed at {time:.0})")));
@@ -198,7 +204,7 @@ impl Lease {
     }
 
     fn write(&self, now: Timestamp) -> RusticResult<Id> {
-        let content = self.cipher.encrypt(&serde_json::to_vec(&LockFile::new(self.mode, now)).map_err(unencodable)?);
+        let content = self.cipher.encrypt(&serde_json::to_vec(&LockFile::new(self.mode, now)).map_err(encoding_error)?);
         let id = hash(&content);
         self.store.write_lock(&id, content.into())?;
         Ok(id)
@@ -207,42 +213,46 @@ impl Lease {
     /// Checks that the lock's file exists, and replaces it if it is at least `age_max` old.
     fn check(&self, now: Timestamp, age_max: Duration) -> RusticResult<()> {
         let mut current = self.current();
-        let (id, written) = current.ok_or_else(lost)?;
-        let age = now.duration_since(written).unsigned_abs();
+        let (id, written_at) = current.ok_or_else(lock_lost_error)?;
+        let age = now.duration_since(written_at).unsigned_abs();
+
         // The successor is written first, so that there is no moment without a lock.
         let successor = (age >= age_max).then(|| self.write(now)).transpose()?;
-        let is_held = self.store.read_lock(&id).map(|found| found.is_some() && age <= STALE_RESTIC);
+        let is_held = self.store.read_lock(&id).map(|content| content.is_some() && age <= RESTIC_STALE_AGE);
         let obsolete = match is_held {
             Ok(true) => successor.and_then(|successor| current.replace((successor, now))),
             Ok(false) => current.take(),
             Err(_) => None,
         };
+
         let unused = successor.filter(|_| !matches!(is_held, Ok(true)));
         for id in obsolete.map(|(id, _)| id).into_iter().chain(unused) {
-            // A file that remains becomes stale.
+            // A lock file that cannot be removed becomes stale, and another process removes it.
             let _ = self.store.remove_lock(&id);
         }
-        if is_held? { Ok(()) } else { Err(lost()) }
+
+        if is_held? { Ok(()) } else { Err(lock_lost_error()) }
     }
 
     /// Like `check`, but reads the repository only if the lock was not refreshed in time.
     fn check_if_old(&self) -> RusticResult<()> {
-        let (now, current) = (Timestamp::now(), *self.current());
+        let now = Timestamp::now();
+        let current = *self.current();
         match current {
-            Some((_, written)) if now.duration_since(written).unsigned_abs() < TRUSTED_FOR => Ok(()),
-            Some(_) | None => self.check(now, TRUSTED_FOR),
+            Some((_, written_at)) if now.duration_since(written_at).unsigned_abs() < TRUSTED_AGE_MAX => Ok(()),
+            Some(_) | None => self.check(now, TRUSTED_AGE_MAX),
         }
     }
 
     fn release(&self) {
         if let Some((id, _)) = self.current().take() {
-            // A file that remains becomes stale.
+            // A lock file that cannot be removed becomes stale, and another process removes it.
             let _ = self.store.remove_lock(&id);
         }
     }
 }
 
-fn lost() -> Box<RusticError> {
+fn lock_lost_error() -> Box<RusticError> {
     let text = "the lock on the repository expired or was removed, so data may have been pruned meanwhile; run the command again";
     RusticError::new(ErrorKind::Repository, text)
 }
@@ -263,11 +273,12 @@ impl LockFile {
         }
     }
 
-    /// Whether the lock is too old, or its process ran on this machine and has exited. `own` is a new lock of this process.
+    /// Whether the lock is too old, or its process ran on this machine and has exited. `own` is a new lock of this
+    /// process.
     fn is_stale(&self, own: &LockFile) -> bool {
         let (age_max, is_same_scope) = match &self.orca_pid_scope {
-            Some(scope) => (STALE_ORCA, !scope.is_empty() && self.orca_pid_scope == own.orca_pid_scope),
-            None => (STALE_RESTIC, true),
+            Some(scope) => (ORCA_STALE_AGE, !scope.is_empty() && self.orca_pid_scope == own.orca_pid_scope),
+            None => (RESTIC_STALE_AGE, true),
         };
         let is_old = Duration::try_from(own.time.duration_since(self.time)).is_ok_and(|age| age > age_max);
         is_old || (is_same_scope && self.hostname == own.hostname && has_exited(self.pid))
@@ -276,42 +287,52 @@ impl LockFile {
 
 fn has_exited(pid: i32) -> bool {
     // A killed worker is a zombie until its parent waits for it.
-    let is_zombie = || fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|text| text.contains("\nState:\tZ"));
-    Pid::from_raw(pid.max(0)).is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH) || is_zombie())
+    Pid::from_raw(pid.max(0)).is_some_and(|process| test_kill_process(process) == Err(Errno::SRCH) || is_zombie(pid))
 }
 
-impl ReadBackend for Guarded {
+fn is_zombie(pid: i32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|text| text.contains("\nState:\tZ"))
+}
+
+impl ReadBackend for GuardedStore {
     fn location(&self) -> String {
         self.0.store.location()
     }
 
-    fn list_with_size(&self, tpe: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        self.0.store.list_with_size(tpe)
+    fn list_with_size(&self, file_type: FileType) -> RusticResult<Vec<(Id, u32)>> {
+        self.0.store.list_with_size(file_type)
     }
 
-    fn read_full(&self, tpe: FileType, id: &Id) -> RusticResult<Bytes> {
-        self.0.store.read_full(tpe, id)
+    fn read_full(&self, file_type: FileType, id: &Id) -> RusticResult<Bytes> {
+        self.0.store.read_full(file_type, id)
     }
 
-    fn read_partial(&self, tpe: FileType, id: &Id, cacheable: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
-        self.0.store.read_partial(tpe, id, cacheable, offset, length)
+    fn read_partial(
+        &self,
+        file_type: FileType,
+        id: &Id,
+        cacheable: bool,
+        offset: u32,
+        length: u32,
+    ) -> RusticResult<Bytes> {
+        self.0.store.read_partial(file_type, id, cacheable, offset, length)
     }
 
-    fn warmup_path(&self, tpe: FileType, id: &Id) -> String {
-        self.0.store.warmup_path(tpe, id)
+    fn warmup_path(&self, file_type: FileType, id: &Id) -> String {
+        self.0.store.warmup_path(file_type, id)
     }
 }
 
-impl WriteBackend for Guarded {
-    fn write_bytes(&self, tpe: FileType, id: &Id, cacheable: bool, content: BytesList) -> RusticResult<()> {
+impl WriteBackend for GuardedStore {
+    fn write_bytes(&self, file_type: FileType, id: &Id, cacheable: bool, content: BytesList) -> RusticResult<()> {
         self.0.check_if_old()?;
-        self.0.store.write_bytes(tpe, id, cacheable, content)
+        self.0.store.write_bytes(file_type, id, cacheable, content)
     }
 
-    fn remove(&self, tpe: FileType, id: &Id, cacheable: bool) -> RusticResult<()> {
+    fn remove(&self, file_type: FileType, id: &Id, cacheable: bool) -> RusticResult<()> {
         // A deletion cannot be undone, so the lock's file is read each time.
-        self.0.check(Timestamp::now(), TRUSTED_FOR)?;
-        self.0.store.remove(tpe, id, cacheable)
+        self.0.check(Timestamp::now(), TRUSTED_AGE_MAX)?;
+        self.0.store.remove(file_type, id, cacheable)
     }
 }
 

@@ -9,10 +9,10 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::{ARGUMENT, Job, WorkerInput, WorkerMessage};
 
-/// Threads on which a repository is read and written.
+/// The number of threads that read and write a repository.
 const THREADS: &str = "2";
 /// Maximum bytes of standard error to read from a crashed worker.
-const WORDS_MAX: u64 = 4 << 10;
+const STDERR_BYTES_MAX: u64 = 4 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
@@ -36,21 +36,25 @@ impl RunningJob {
     pub async fn start(program: &Path, job: &Job) -> Result<RunningJob, ProcessError> {
         let mut command = Command::new(program);
         command.arg(ARGUMENT).env_clear().env("RAYON_NUM_THREADS", THREADS);
+
         // The HTTP client reads its CA certificates and proxies from the environment.
         for name in ["SSL_CERT_FILE", "SSL_CERT_DIR"].into_iter().chain(orca_outbound::PROXY_VARIABLES) {
             if let Some(value) = std::env::var_os(name) {
                 command.env(name, value);
             }
         }
+
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().map_err(ProcessError::Start)?;
-        let (mut to, from) = (child.stdin.take().expect("piped"), child.stdout.take().expect("piped"));
+        let mut stdin = child.stdin.take().expect("piped");
+        let stdout = child.stdout.take().expect("piped");
         let mut line =
             zeroize::Zeroizing::new(serde_json::to_vec(job).map_err(|error| ProcessError::Start(error.into()))?);
         line.push(b'\n');
-        to.write_all(&line).await.map_err(ProcessError::Start)?;
-        to.flush().await.map_err(ProcessError::Start)?;
-        Ok(RunningJob { child, lines: BufReader::new(from).lines(), input: to })
+        stdin.write_all(&line).await.map_err(ProcessError::Start)?;
+        stdin.flush().await.map_err(ProcessError::Start)?;
+
+        Ok(RunningJob { child, lines: BufReader::new(stdout).lines(), input: stdin })
     }
 
     /// Sends more of the file that follows the job. A failed worker does not accept it, and its outcome has the cause.
@@ -62,31 +66,34 @@ impl RunningJob {
     pub async fn next(&mut self) -> Result<WorkerMessage, ProcessError> {
         match self.lines.next_line().await {
             Ok(Some(line)) => serde_json::from_str(&line).map_err(|error| ProcessError::Died(format!(": {error}"))),
-            Ok(None) | Err(_) => Err(self.died().await),
+            Ok(None) | Err(_) => Err(self.exit_error().await),
         }
     }
 
-    /// If the worker has exited, the next read reports that.
-    pub async fn answer(&mut self, answer: &WorkerInput) {
-        let mut line = serde_json::to_vec(answer).unwrap_or_default();
+    /// Responds to a request of the worker. Write errors are ignored: if the worker has exited, the next read reports
+    /// it.
+    pub async fn answer(&mut self, response: &WorkerInput) {
+        let mut line = serde_json::to_vec(response).unwrap_or_default();
         line.push(b'\n');
         let _ = self.input.write_all(&line).await;
         let _ = self.input.flush().await;
     }
 
-    async fn died(&mut self) -> ProcessError {
-        let mut words = Vec::new();
+    /// Waits for the worker to exit, and returns an error with its exit status and standard error.
+    async fn exit_error(&mut self) -> ProcessError {
+        let mut output = Vec::new();
         if let Some(stderr) = self.child.stderr.take() {
             // Unreadable output is ignored.
-            let _ = stderr.take(WORDS_MAX).read_to_end(&mut words).await;
+            let _ = stderr.take(STDERR_BYTES_MAX).read_to_end(&mut output).await;
         }
+
         let status = self.child.wait().await.map_or_else(|error| error.to_string(), |status| status.to_string());
-        let words = String::from_utf8_lossy(&words);
-        let words = words.trim();
-        ProcessError::Died(if words.is_empty() {
+        let output = String::from_utf8_lossy(&output);
+        let output = output.trim();
+        ProcessError::Died(if output.is_empty() {
             format!(", with {status}")
         } else {
-            format!(", with {status}: {words}")
+            format!(", with {status}: {output}")
         })
     }
 }

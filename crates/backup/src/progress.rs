@@ -10,53 +10,54 @@ use rustic_core::{Progress, ProgressBars, ProgressType, RusticProgress};
 use crate::WorkerMessage;
 
 /// The interval between progress reports.
-const TOLD_EVERY: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-pub fn tell(told: &WorkerMessage) {
-    let mut line = serde_json::to_vec(told).unwrap_or_default();
+/// Sends a message to the parent process as one line of JSON.
+pub fn send_message(message: &WorkerMessage) {
+    let mut line = serde_json::to_vec(message).unwrap_or_default();
     line.push(b'\n');
     let mut output = io::stdout().lock();
-    // A failure means that the parent is gone, which the other thread also detects.
+    // A failure means that the parent has exited, which the thread that reads standard input also detects.
     let _ = output.write_all(&line).and_then(|()| output.flush());
 }
 
 /// Reports progress in bytes.
 #[derive(Debug, Clone, Copy)]
-pub struct Bars;
+pub struct ProgressReporter;
 
 #[derive(Debug, Default)]
-struct Bar {
+struct ByteProgress {
     done: AtomicU64,
-    of: AtomicU64,
-    told: Mutex<Option<Instant>>,
+    total: AtomicU64,
+    reported_at: Mutex<Option<Instant>>,
 }
 
-impl ProgressBars for Bars {
+impl ProgressBars for ProgressReporter {
     fn progress(&self, kind: ProgressType, _: &str) -> Progress {
         match kind {
-            ProgressType::Bytes => Progress::new(Bar::default()),
+            ProgressType::Bytes => Progress::new(ByteProgress::default()),
             ProgressType::Spinner | ProgressType::Counter => Progress::hidden(),
         }
     }
 }
 
-impl RusticProgress for Bar {
+impl RusticProgress for ByteProgress {
     fn is_hidden(&self) -> bool {
         false
     }
 
     fn set_length(&self, length: u64) {
-        self.of.store(length, Ordering::Relaxed);
+        self.total.store(length, Ordering::Relaxed);
     }
 
     fn set_title(&self, _: &str) {}
 
-    fn inc(&self, more: u64) {
-        let done = self.done.fetch_add(more, Ordering::Relaxed) + more;
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        if told.is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
-            *told = Some(Instant::now());
-            tell(&WorkerMessage::Progress { done, of: self.of.load(Ordering::Relaxed) });
+    fn inc(&self, bytes: u64) {
+        let done = self.done.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let mut reported_at = self.reported_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if reported_at.is_none_or(|time| time.elapsed() >= REPORT_INTERVAL) {
+            *reported_at = Some(Instant::now());
+            send_message(&WorkerMessage::Progress { done, of: self.total.load(Ordering::Relaxed) });
         }
     }
 

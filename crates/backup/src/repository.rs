@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use orca_model::backup::{CopyConsistency, Snapshot, VolumeName};
 use orca_model::resource::Memory;
-use orca_model::spec::backup::{Repository as Place, RetentionPolicy};
+use orca_model::spec::backup::{Repository as RepositoryLocation, RetentionPolicy};
 use orca_model::time::Timestamp;
 use rustic_core::jiff::Zoned;
 use rustic_core::repofile::{MasterKey, Node, SnapshotFile};
@@ -21,10 +21,11 @@ use tokio::runtime::Handle;
 use crate::chunker::SIZE_MIN;
 use crate::codec::{self, Cipher};
 use crate::lock::{Lock, LockError, Mode};
-use crate::progress::Bars;
+use crate::progress::ProgressReporter;
+use crate::source::IncompleteBackup;
 use crate::store::directory::Directory;
 use crate::store::s3::S3;
-use crate::store::{PARTS, Store, brief, millis, reserve, s3};
+use crate::store::{DATA_FILE_TYPES, Store, millis, reserved_space, s3, short_message};
 use crate::tags::TAG;
 use crate::{Access, frozen};
 
@@ -34,7 +35,7 @@ const TREE_PACK_SIZE: &str = "4MiB";
 /// Attempts to read all snapshots while other processes delete some.
 const LISTINGS_MAX: usize = 5;
 /// Limits the size of the message that names files with a wrong recorded size.
-const RESIZED_NAMED_MAX: usize = 100;
+const RESIZED_LISTED_MAX: usize = 100;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -45,41 +46,43 @@ pub enum BackupError {
     #[error(transparent)]
     Lock(#[from] LockError),
     #[error("there is no repository at {0}; the first backup creates it")]
-    Missing(Place),
+    Missing(RepositoryLocation),
     #[error(
         "there is no repository at {0} any more; check that its disk is mounted. To create a new repository there, \
          deploy cluster.toml once without `[backup]`"
     )]
-    Gone(Place),
+    Disappeared(RepositoryLocation),
     #[error(
         "there is no directory for the repository {0}; check that its disk is mounted, then create the parent \
          directory"
     )]
-    NoParent(Place),
+    NoParent(RepositoryLocation),
     #[error(
         "the `config` file of the repository {0} is missing; restore it from a copy of the repository, or set \
          another `repository`"
     )]
-    NoConfig(Place),
+    NoConfig(RepositoryLocation),
     #[error("the key does not open the repository {0}; set the repository's original key with `orca backup key --set`")]
-    Locked(Place),
+    WrongKey(RepositoryLocation),
     #[error("{0}")]
     Volume(String),
+    #[error(transparent)]
+    Incomplete(#[from] IncompleteBackup),
     #[error(transparent)]
     Capture(#[from] frozen::CaptureError),
     #[error("there is no backup of {0}")]
     NoSnapshot(VolumeName),
     #[error("{volume} has no backup {id}")]
-    OtherSnapshot { volume: VolumeName, id: String },
+    UnknownSnapshot { volume: VolumeName, id: String },
     #[error("restoring needs {needed} of free disk space and a reserve of {reserve}, but only {free} are free")]
-    Space { needed: Memory, reserve: Memory, free: Memory },
+    InsufficientSpace { needed: Memory, reserve: Memory, free: Memory },
     #[error("{text}: {source}", text = .path.display())]
     File { path: PathBuf, source: std::io::Error },
 }
 
 impl From<Box<RusticError>> for BackupError {
     fn from(error: Box<RusticError>) -> BackupError {
-        BackupError::Repository(brief(&error))
+        BackupError::Repository(short_message(&error))
     }
 }
 
@@ -93,30 +96,37 @@ pub struct RepositoryHandle {
 }
 
 impl RepositoryHandle {
-    pub fn new(access: Access, bars: Bars, runtime: Handle) -> Result<RepositoryHandle> {
+    pub fn new(access: Access, reporter: ProgressReporter, runtime: Handle) -> Result<RepositoryHandle> {
         let store: Arc<dyn Store> = match &access.repository {
-            Place::Directory(path) => Arc::new(Directory { root: path.into() }),
-            Place::S3 { endpoint, bucket, prefix } => Arc::new(S3::new(&access, endpoint, bucket, prefix, runtime)?),
+            RepositoryLocation::Directory(path) => Arc::new(Directory { root: path.into() }),
+            RepositoryLocation::S3 { endpoint, bucket, prefix } => {
+                Arc::new(S3::new(&access, endpoint, bucket, prefix, runtime)?)
+            }
         };
+
         // A cache would keep the names of files on the node, and help little: each process reads the index once.
         let options = RepositoryOptions::default().no_cache(true);
         let backends = RepositoryBackends::new(store.clone(), None);
-        Ok(RepositoryHandle { repository: Repository::new_with_progress(&options, &backends, bars)?, store, access })
+        Ok(RepositoryHandle {
+            repository: Repository::new_with_progress(&options, &backends, reporter)?,
+            store,
+            access,
+        })
     }
 
-    /// Fails if an expected repository is missing or only part of one exists. Neither may be mistaken for a new
-    /// repository.
-    pub fn is_there(&self) -> Result<bool> {
+    /// Whether the repository exists. Fails if an expected repository is missing or only part of one exists.
+    /// Neither may be mistaken for a new repository.
+    pub fn exists(&self) -> Result<bool> {
         if self.repository.config_id()?.is_some() {
             return Ok(true);
         }
-        let place = || self.access.repository.clone();
-        for tpe in PARTS {
-            if !self.store.list_with_size(tpe)?.is_empty() {
-                return Err(BackupError::NoConfig(place()));
+        let location = &self.access.repository;
+        for file_type in DATA_FILE_TYPES {
+            if !self.store.list_with_size(file_type)?.is_empty() {
+                return Err(BackupError::NoConfig(location.clone()));
             }
         }
-        if self.access.expected { Err(BackupError::Gone(place())) } else { Ok(false) }
+        if self.access.expected { Err(BackupError::Disappeared(location.clone())) } else { Ok(false) }
     }
 
     fn credentials(&self) -> Credentials {
@@ -124,41 +134,46 @@ impl RepositoryHandle {
     }
 
     pub fn open(self) -> Result<OpenRepository> {
-        let place = self.access.repository.clone();
-        if !self.is_there()? {
-            return Err(BackupError::Missing(place));
+        let location = self.access.repository.clone();
+        if !self.exists()? {
+            return Err(BackupError::Missing(location));
         }
         let credentials = self.credentials();
         match self.repository.open(&credentials) {
             Ok(repository) => Ok(OpenRepository { repository, store: self.store }),
-            Err(error) if error.is_incorrect_password() => Err(BackupError::Locked(place)),
+            Err(error) if error.is_incorrect_password() => Err(BackupError::WrongKey(location)),
             Err(error) => Err(error.into()),
         }
     }
 
-    pub fn open_or_make(self) -> Result<OpenRepository> {
-        if self.is_there()? {
+    pub fn open_or_create(self) -> Result<OpenRepository> {
+        if self.exists()? {
             return self.open();
         }
-        if let Place::Directory(path) = &self.access.repository
+
+        if let RepositoryLocation::Directory(path) = &self.access.repository
             && !Path::new(path).parent().is_some_and(Path::is_dir)
         {
             return Err(BackupError::NoParent(self.access.repository));
         }
+
         // Keys left by an attempt that stopped before writing the config open nothing, and would be mistaken for the
         // new key.
         for (id, _) in self.store.list_with_size(FileType::Key)? {
             self.store.remove(FileType::Key, &id, false)?;
         }
+
         let mut config = ConfigOptions::default();
         config.set_version = Some(2);
         config.set_datapack_size = PACK_SIZE.parse().ok();
         config.set_datapack_growfactor = Some(0);
         config.set_treepack_size = TREE_PACK_SIZE.parse().ok();
         config.set_treepack_growfactor = Some(0);
+
         let key = MasterKey::new();
         let key_file = codec::key_file(&key, self.access.password.expose())?;
         self.store.write_bytes(FileType::Key, &codec::hash(&key_file), false, key_file.into())?;
+
         let repository = self.repository.init(&Credentials::Masterkey(key), &KeyOptions::default(), &config)?;
         Ok(OpenRepository { repository, store: self.store })
     }
@@ -178,7 +193,8 @@ impl OpenRepository {
         Ok(Lock::acquire(self.store.clone(), self.cipher(), mode)?)
     }
 
-    /// A shared lock, or none if the repository is read-only or full. A prune can then fail the read, but not falsify it.
+    /// A shared lock, or none if the repository is read-only or full. Without a lock, a concurrent prune can make the
+    /// read fail, but cannot make it return wrong data.
     pub fn lock_for_reading(&self) -> Result<Option<Lock>> {
         match self.lock(Mode::Shared) {
             Err(BackupError::Lock(LockError::Unwritable(_))) => Ok(None),
@@ -186,139 +202,168 @@ impl OpenRepository {
         }
     }
 
-    /// Includes those of other programs. A backup deletes the snapshot of its first pass under a shared lock, so a listed
-    /// snapshot may be gone when it is read.
+    /// All snapshots, including those of other programs. The listing is retried, because a backup deletes the snapshot
+    /// of its first pass under a shared lock, so a listed snapshot may no longer exist when it is read.
     pub fn all_snapshots(&self) -> Result<Vec<SnapshotFile>> {
-        let mut read = self.repository.get_all_snapshots();
+        let mut result = self.repository.get_all_snapshots();
         for _ in 1..LISTINGS_MAX {
-            read = read.or_else(|_| self.repository.get_all_snapshots());
+            result = result.or_else(|_| self.repository.get_all_snapshots());
         }
-        Ok(read?)
+        Ok(result?)
     }
 
     /// The snapshots that Orca created, oldest first.
     pub fn list(&self) -> Result<Vec<Snapshot>> {
-        Ok(self.snapshots()?.iter().filter_map(known).collect())
+        Ok(self.snapshots()?.iter().filter_map(parse_snapshot).collect())
     }
 
     fn snapshots(&self) -> Result<Vec<SnapshotFile>> {
-        let mut found = self.all_snapshots()?;
-        found.retain(|snapshot| known(snapshot).is_some());
-        found.sort_by(|one, other| one.time.cmp(&other.time));
-        Ok(found)
+        let mut snapshots = self.all_snapshots()?;
+        snapshots.retain(|snapshot| parse_snapshot(snapshot).is_some());
+        snapshots.sort_by(|left, right| left.time.cmp(&right.time));
+        Ok(snapshots)
     }
 
+    /// The snapshot whose ID starts with `id`, or else the newest one, preferably of `host`.
+    fn select_snapshot(&self, volume: &VolumeName, id: Option<&str>, host: &str) -> Result<SnapshotFile> {
+        let mut candidates = self.snapshots()?;
+        candidates.retain(|snapshot| may_restore(snapshot, volume, id));
+
+        if let Some(id) = id {
+            candidates.retain(|snapshot| snapshot.id.to_hex().as_str().starts_with(id));
+            let only_match = candidates.pop().filter(|_| candidates.is_empty());
+            return only_match
+                .ok_or_else(|| BackupError::UnknownSnapshot { volume: volume.clone(), id: id.to_owned() });
+        }
+
+        // Another cluster may have a newer snapshot of an unrelated volume with the same name.
+        if candidates.iter().any(|snapshot| snapshot.hostname == host) {
+            candidates.retain(|snapshot| snapshot.hostname == host);
+        }
+
+        candidates.pop().ok_or_else(|| BackupError::NoSnapshot(volume.clone()))
+    }
+
+    /// Restores a snapshot into the new directory `into`, and verifies the result.
     pub fn restore(self, volume: &VolumeName, id: Option<&str>, host: &str, into: &Path) -> Result<Snapshot> {
         let _lock = self.lock_for_reading()?;
-        let mut found = self.snapshots()?;
-        found.retain(|snapshot| may_restore(snapshot, volume, id));
-        let chosen = match id {
-            Some(id) => {
-                found.retain(|snapshot| snapshot.id.to_hex().as_str().starts_with(id));
-                let other = || BackupError::OtherSnapshot { volume: volume.clone(), id: id.to_owned() };
-                found.pop().filter(|_| found.is_empty()).ok_or_else(other)?
-            }
-            None => {
-                // Another cluster may have a newer snapshot of an unrelated volume with the same name.
-                let is_own = |snapshot: &SnapshotFile| snapshot.hostname == host;
-                if found.iter().any(is_own) {
-                    found.retain(is_own);
-                }
-                found.pop().ok_or_else(|| BackupError::NoSnapshot(volume.clone()))?
-            }
-        };
-        let mut snapshot = known(&chosen).ok_or_else(|| BackupError::NoSnapshot(volume.clone()))?;
+        let selected = self.select_snapshot(volume, id, host)?;
+        let mut snapshot = parse_snapshot(&selected).ok_or_else(|| BackupError::NoSnapshot(volume.clone()))?;
 
         let repository = self.repository.to_indexed()?;
-        // The parent, so that the volume's own directory gets its owner and mode back.
-        let parent = path_of(volume).parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
-        let node = repository.node_from_snapshot_and_path(&chosen, &parent)?;
+        // The restore starts at the parent, so that the volume's own directory gets its owner and mode back.
+        let parent = snapshot_path(volume).parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
+        let node = repository.node_from_snapshot_and_path(&selected, &parent)?;
         let recorded = repository.ls(&node, &LsOptions::default())?;
         snapshot.resized = resized_files(&repository, recorded.clone())?;
+
         let files = recorded.map(|entry| {
             let (path, mut node) = entry?;
             node.meta.size = stored_size(&repository, &node)?;
             Ok((path, node))
         });
-        let file = |source| BackupError::File { path: into.to_owned(), source };
-        fs::create_dir(into).map_err(file)?;
+
+        let file_error = |source| BackupError::File { path: into.to_owned(), source };
+        fs::create_dir(into).map_err(file_error)?;
         let destination = LocalDestination::new(&into.to_string_lossy(), false, false)?;
         let mut options = RestoreOptions::default().numeric_id(true);
-        // Preserves holes. The library has no public name for this option.
+
+        // This preserves holes. The library has no public name for this option.
         options.sparse = serde_json::from_str("\"ByContent\"").ok();
         let plan = repository.prepare_restore(&options, files.clone(), &destination, false)?;
-        let disk = rustix::fs::statvfs(into).map_err(|error| file(error.into()))?;
-        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-        let check = |needed: u64| check_space(needed, bytes(disk.f_bavail), bytes(disk.f_blocks));
-        // Counting the holes reads all trees again.
-        if check(plan.restore_size).is_err() {
-            check(plan.restore_size.saturating_sub(hole_bytes(files.clone())?))?;
+        let disk = rustix::fs::statvfs(into).map_err(|error| file_error(error.into()))?;
+        let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let disk_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
+
+        // Counting the holes reads all trees again, so it is done only if the full size does not fit.
+        if check_space(plan.restore_size, free_bytes, disk_bytes).is_err() {
+            let needed = plan.restore_size.saturating_sub(hole_bytes(files.clone())?);
+            check_space(needed, free_bytes, disk_bytes)?;
         }
+
         repository.restore(plan, &options, files.clone(), &destination)?;
         // Every byte is read back and verified against its hash.
         let options = options.verify_existing(true);
         let plan = repository.prepare_restore(&options, files, &destination, true)?;
-        let differs = plan.stats.files.restore + plan.stats.files.modify + plan.stats.dirs.restore;
-        if plan.restore_size > 0 || differs > 0 {
-            return Err(BackupError::Volume(format!("{differs} restored files do not match the backup")));
+        let mismatches = plan.stats.files.restore + plan.stats.files.modify + plan.stats.dirs.restore;
+
+        if plan.restore_size > 0 || mismatches > 0 {
+            return Err(BackupError::Volume(format!("{mismatches} restored files do not match the backup")));
         }
+
         if snapshot.volume != *volume {
             let restored = into.join(snapshot.volume.volume.hyphenated());
-            fs::rename(restored, into.join(volume.volume.hyphenated())).map_err(file)?;
+            fs::rename(restored, into.join(volume.volume.hyphenated())).map_err(file_error)?;
             snapshot.volume = volume.clone();
         }
-        let directory = fs::File::open(into).map_err(file)?;
-        rustix::fs::syncfs(&directory).map_err(|error| file(error.into()))?;
+
+        let directory = fs::File::open(into).map_err(file_error)?;
+        rustix::fs::syncfs(&directory).map_err(|error| file_error(error.into()))?;
         Ok(snapshot)
     }
 
     pub fn check(&self) -> Result<()> {
         let _lock = self.lock_for_reading()?;
-        let found = self.repository.check(CheckOptions::default().read_data(true))?;
-        if found.is_ok().is_ok() {
+        let report = self.repository.check(CheckOptions::default().read_data(true))?;
+        if report.is_ok().is_ok() {
             return Ok(());
         }
-        let texts: Vec<String> = found.0.iter().map(|(_, error)| error.to_string()).collect();
-        Err(BackupError::Repository(crate::store::finding(&texts)))
+        let errors: Vec<String> = report.0.iter().map(|(_, error)| error.to_string()).collect();
+        Err(BackupError::Repository(crate::store::summarize_findings(&errors)))
     }
 
-    /// The newest backup of each volume, and of the cluster state, is always kept.
-    pub fn forget(&self, keep: RetentionPolicy, host: &str) -> Result<()> {
-        if keep.is_all() {
+    /// Deletes the backups of `host` that the policy does not keep, and prunes their data. The newest backup of each
+    /// volume, and of the cluster state, is always kept.
+    pub fn forget(&self, policy: RetentionPolicy, host: &str) -> Result<()> {
+        if policy.is_all() {
             return Ok(());
         }
-        let count = |count: u32| (count > 0).then(|| i32::try_from(count).unwrap_or(i32::MAX));
+
         let mut options = KeepOptions::default();
-        options.keep_last = Some(count(keep.last).unwrap_or(1));
-        options.keep_daily = count(keep.daily);
-        options.keep_weekly = count(keep.weekly);
-        options.keep_monthly = count(keep.monthly);
-        options.keep_yearly = count(keep.yearly);
+        options.keep_last = Some(keep_count(policy.last).unwrap_or(1));
+        options.keep_daily = keep_count(policy.daily);
+        options.keep_weekly = keep_count(policy.weekly);
+        options.keep_monthly = keep_count(policy.monthly);
+        options.keep_yearly = keep_count(policy.yearly);
+
         let mut by_path = std::collections::BTreeMap::<String, Vec<SnapshotFile>>::new();
         // Other clusters that share the repository may have volumes of the same name.
-        let all = self.snapshots()?.into_iter().chain(self.states()?);
-        for snapshot in all.filter(|snapshot| snapshot.hostname == host) {
+        let backups = self.snapshots()?.into_iter().chain(self.states()?);
+        for snapshot in backups.filter(|snapshot| snapshot.hostname == host) {
             by_path.entry(snapshot.paths.to_string()).or_default().push(snapshot);
         }
-        let mut old = Vec::new();
+
+        let mut expired = Vec::new();
         for snapshots in by_path.into_values() {
-            let judged = options.apply(snapshots, &Zoned::now())?;
-            old.extend(judged.into_iter().filter(|judged| !judged.keep).map(|judged| judged.snapshot.id));
+            let decisions = options.apply(snapshots, &Zoned::now())?;
+            expired
+                .extend(decisions.into_iter().filter(|decision| !decision.keep).map(|decision| decision.snapshot.id));
         }
-        let mut own = self.all_snapshots()?;
-        own.retain(|snapshot| snapshot.hostname == host);
-        let protected = orca_model::backup::set::protected(&Vec::from_iter(own.iter().filter_map(known)));
-        old.retain(|id| !protected.contains(id.to_hex().as_str()));
+
+        let mut own_snapshots = self.all_snapshots()?;
+        own_snapshots.retain(|snapshot| snapshot.hostname == host);
+        let protected =
+            orca_model::backup::set::protected(&Vec::from_iter(own_snapshots.iter().filter_map(parse_snapshot)));
+        expired.retain(|id| !protected.contains(id.to_hex().as_str()));
+
         // A cluster runs one backup at a time, so these are from interrupted runs.
-        old.extend(own.iter().filter(|one| one.tags.contains(crate::tags::PARTIAL)).map(|one| one.id));
-        if old.is_empty() {
+        expired.extend(
+            own_snapshots
+                .iter()
+                .filter(|snapshot| snapshot.tags.contains(crate::tags::PARTIAL))
+                .map(|snapshot| snapshot.id),
+        );
+
+        if expired.is_empty() {
             return Ok(());
         }
+
         let lock = self.lock(Mode::Exclusive)?;
         let backends = RepositoryBackends::new(lock.guarded_store(), None);
         let repository = Repository::new(&RepositoryOptions::default().no_cache(true), &backends)?;
         let repository = repository.open(&Credentials::Masterkey(self.repository.key()))?;
-        repository.delete_snapshots(&old)?;
+        repository.delete_snapshots(&expired)?;
+
         // Unused packs are deleted a day later: an earlier release of Orca may be writing a backup without a lock.
         let options = PruneOptions::default();
         let plan = repository.prune_plan(&options)?;
@@ -327,10 +372,15 @@ impl OpenRepository {
     }
 }
 
+/// Converts a count of a retention policy, in which zero disables the rule.
+fn keep_count(count: u32) -> Option<i32> {
+    (count > 0).then(|| i32::try_from(count).unwrap_or(i32::MAX))
+}
+
 /// A snapshot from before a rename has the former name of its volume. The leader selects it by its complete ID.
 fn may_restore(snapshot: &SnapshotFile, volume: &VolumeName, id: Option<&str>) -> bool {
-    known(snapshot).is_some_and(|known| {
-        known.volume == *volume || known.volume.project == volume.project && id == Some(known.id.as_str())
+    parse_snapshot(snapshot).is_some_and(|backup| {
+        backup.volume == *volume || backup.volume.project == volume.project && id == Some(backup.id.as_str())
     })
 }
 
@@ -345,26 +395,29 @@ fn resized_files(
     repository: &Repository<IndexedFullStatus>,
     entries: impl Iterator<Item = RusticResult<(PathBuf, Node)>>,
 ) -> Result<Vec<String>> {
-    let (mut names, mut unnamed) = (Vec::new(), 0);
+    let mut names = Vec::new();
+    let mut omitted = 0;
     for entry in entries {
         let (path, node) = entry?;
         match stored_size(repository, &node)? == node.meta.size {
             true => {}
-            false if names.len() == RESIZED_NAMED_MAX => unnamed += 1,
+            false if names.len() == RESIZED_LISTED_MAX => omitted += 1,
             false => names.push(path.iter().skip(1).collect::<PathBuf>().display().to_string()),
         }
     }
-    names.extend((unnamed > 0).then(|| format!("and {unnamed} more")));
+
+    names.extend((omitted > 0).then(|| format!("and {omitted} more")));
     Ok(names)
 }
 
 /// The bytes that a restore leaves as holes, which take no disk space. Hard links count once.
 pub fn hole_bytes(entries: impl Iterator<Item = RusticResult<(PathBuf, Node)>>) -> Result<u64> {
     let zeros = DataId::from(codec::hash(&vec![0; SIZE_MIN]));
-    let (mut linked, mut blobs) = (HashSet::new(), 0);
+    let mut hard_links = HashSet::new();
+    let mut blobs = 0;
     for entry in entries {
         let (_, node) = entry?;
-        if node.meta.links <= 1 || linked.insert((node.meta.device_id, node.meta.inode)) {
+        if node.meta.links <= 1 || hard_links.insert((node.meta.device_id, node.meta.inode)) {
             blobs += node.content.iter().flatten().filter(|id| **id == zeros).count() as u64;
         }
     }
@@ -372,22 +425,27 @@ pub fn hole_bytes(entries: impl Iterator<Item = RusticResult<(PathBuf, Node)>>) 
 }
 
 fn check_space(needed: u64, free: u64, size: u64) -> Result<()> {
-    let reserve = reserve(size);
+    let reserve = reserved_space(size);
     if needed.saturating_add(reserve) > free {
-        return Err(BackupError::Space { needed: Memory(needed), reserve: Memory(reserve), free: Memory(free) });
+        return Err(BackupError::InsufficientSpace {
+            needed: Memory(needed),
+            reserve: Memory(reserve),
+            free: Memory(free),
+        });
     }
     Ok(())
 }
 
-pub fn path_of(volume: &VolumeName) -> PathBuf {
+pub fn snapshot_path(volume: &VolumeName) -> PathBuf {
     Path::new("/").join(volume.project.hyphenated()).join(volume.volume.hyphenated())
 }
 
 /// Orca's metadata for a snapshot, if Orca created it.
-pub fn known(snapshot: &SnapshotFile) -> Option<Snapshot> {
+pub fn parse_snapshot(snapshot: &SnapshotFile) -> Option<Snapshot> {
     if !snapshot.tags.contains(TAG) {
         return None;
     }
+
     let path = snapshot.paths.to_string();
     let summary = snapshot.summary.as_ref();
     Some(Snapshot {

@@ -12,7 +12,7 @@ use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
 use rustic_core::{ReadSource, ReadSourceEntry, RusticResult, SnapshotOptions, jiff};
 
 use crate::WorkerMessage;
-use crate::progress::tell;
+use crate::progress::send_message;
 use crate::repository::{BackupError, OpenRepository, Result};
 use crate::store::millis;
 use crate::tags::TAG;
@@ -23,20 +23,20 @@ const MODE: u32 = 0o600;
 /// The data that follows the job on standard input.
 pub struct Input {
     /// Bytes not yet received.
-    pub left: u64,
+    pub remaining: u64,
 }
 
 impl Read for Input {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = buffer.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
-        if most == 0 {
+        let length = buffer.len().min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
+        if length == 0 {
             return Ok(0);
         }
-        let read = io::stdin().lock().read(&mut buffer[..most])?;
+        let read = io::stdin().lock().read(&mut buffer[..length])?;
         if read == 0 {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the cluster state is truncated"));
         }
-        self.left -= read as u64;
+        self.remaining -= read as u64;
         Ok(read)
     }
 }
@@ -49,7 +49,7 @@ impl Write for Output {
         /// A message line with this many bytes is about the capacity of a pipe.
         const BYTES_MAX: usize = 48 << 10;
         let part = &bytes[..bytes.len().min(BYTES_MAX)];
-        tell(&WorkerMessage::Bytes(Opaque(part.to_vec())));
+        send_message(&WorkerMessage::Bytes(Opaque(part.to_vec())));
         Ok(part.len())
     }
 
@@ -59,12 +59,12 @@ impl Write for Output {
 }
 
 /// A source with a single file.
-struct Source<R> {
+struct SingleFileSource<R> {
     node: Node,
     reader: std::sync::Mutex<Option<R>>,
 }
 
-impl<R: Read + Send + 'static> ReadSource for Source<R> {
+impl<R: Read + Send + 'static> ReadSource for SingleFileSource<R> {
     type Open = R;
     type Iter = Once<RusticResult<ReadSourceEntry<R>>>;
 
@@ -95,8 +95,10 @@ impl OpenRepository {
         let time = time
             .map_err(|error| BackupError::Volume(format!("the timestamp of the cluster state is invalid: {error}")))?;
         let mut options = SnapshotOptions::default();
-        (options.host, options.command) = (Some(host.to_owned()), Some("orca backup create".to_owned()));
+        options.host = Some(host.to_owned());
+        options.command = Some("orca backup create".to_owned());
         options.time = Some(time.to_zoned(jiff::tz::TimeZone::UTC));
+
         let snapshot = options.add_tags(TAG)?.to_snapshot()?;
         let meta = Metadata {
             mode: Some(MODE),
@@ -109,25 +111,29 @@ impl OpenRepository {
             links: 1,
             ..Metadata::default()
         };
-        let source = Source { node: Node::new_node(FILE.as_ref(), NodeType::File, meta), reader: Some(reader).into() };
+
+        let source =
+            SingleFileSource { node: Node::new_node(FILE.as_ref(), NodeType::File, meta), reader: Some(reader).into() };
         let archiver = self.archiver()?;
         let draft = archiver.write(&source, &path(), &path(), snapshot, None)?;
-        let arrived = draft.summary.total_bytes_processed;
-        if arrived != bytes {
-            return Err(BackupError::Volume(format!("received only {arrived} of {bytes} bytes of the cluster state")));
+        let received = draft.summary.total_bytes_processed;
+
+        if received != bytes {
+            return Err(BackupError::Volume(format!("received only {received} of {bytes} bytes of the cluster state")));
         }
-        known_state(&archiver.commit(draft)?)
+
+        parse_state_backup(&archiver.commit(draft)?)
             .ok_or_else(|| BackupError::Volume("the repository did not store the snapshot's name".to_owned()))
     }
 
-    /// Writes the file of a backup, verifying each piece against its hash.
+    /// Writes the state file of a backup to `writer`, and verifies each blob against its hash.
     pub fn read_state(self, id: &str, writer: &mut impl Write) -> Result<StateBackup> {
         let _lock = self.lock_for_reading()?;
-        let mut found = self.states()?;
-        found.retain(|snapshot| snapshot.id.to_hex().as_str() == id);
-        let gone = || BackupError::Volume(format!("backup {id} of the cluster state no longer exists"));
-        let snapshot = found.pop().ok_or_else(gone)?;
-        let backup = known_state(&snapshot).ok_or_else(gone)?;
+        let mut snapshots = self.states()?;
+        snapshots.retain(|snapshot| snapshot.id.to_hex().as_str() == id);
+        let not_found = || BackupError::Volume(format!("backup {id} of the cluster state no longer exists"));
+        let snapshot = snapshots.pop().ok_or_else(not_found)?;
+        let backup = parse_state_backup(&snapshot).ok_or_else(not_found)?;
         let repository = self.repository.to_indexed()?;
         let node = repository.node_from_snapshot_and_path(&snapshot, &path().to_string_lossy())?;
         repository.dump(&node, writer)?;
@@ -135,21 +141,22 @@ impl OpenRepository {
     }
 
     pub fn list_states(&self) -> Result<Vec<StateBackup>> {
-        Ok(self.states()?.iter().filter_map(known_state).collect())
+        Ok(self.states()?.iter().filter_map(parse_state_backup).collect())
     }
 
     pub fn states(&self) -> Result<Vec<SnapshotFile>> {
-        let mut found = self.all_snapshots()?;
-        found.retain(|snapshot| known_state(snapshot).is_some());
-        Ok(found)
+        let mut snapshots = self.all_snapshots()?;
+        snapshots.retain(|snapshot| parse_state_backup(snapshot).is_some());
+        Ok(snapshots)
     }
 }
 
 /// Orca's metadata for a snapshot, if it is a backup of a cluster state.
-fn known_state(snapshot: &SnapshotFile) -> Option<StateBackup> {
+fn parse_state_backup(snapshot: &SnapshotFile) -> Option<StateBackup> {
     if !snapshot.tags.contains(TAG) || snapshot.paths.to_string() != path().to_string_lossy() {
         return None;
     }
+
     let summary = snapshot.summary.as_ref();
     Some(StateBackup {
         id: snapshot.id.to_hex().as_str().to_owned(),

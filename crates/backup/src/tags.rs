@@ -1,5 +1,5 @@
-//! The tags of a volume's snapshot, such as `orca,frozen,volumes:2,volume-id:17,generation:1`. Earlier releases wrote only the
-//! first two.
+//! The tags of a volume's snapshot, such as `orca,frozen,volumes:2,volume-id:17,generation:1`. Earlier releases wrote
+//! only the first two.
 
 use std::str::FromStr;
 
@@ -15,21 +15,21 @@ const VOLUMES: &str = "volumes:";
 const VOLUME_ID: &str = "volume-id:";
 const GENERATION: &str = "generation:";
 
-/// `volumes` is the number of snapshots in the set.
-pub fn of(copied: CopyConsistency, lineage: Option<Lineage>, volumes: usize) -> String {
+/// The comma-separated tags of a snapshot. `volumes` is the number of snapshots in the set.
+pub fn encode(consistency: CopyConsistency, lineage: Option<Lineage>, volumes: usize) -> String {
     let lineage = lineage.map(|Lineage { id, generation }| format!(",{VOLUME_ID}{},{GENERATION}{generation}", id.0));
-    format!("{TAG},{},{VOLUMES}{volumes}{}", copied.as_str(), lineage.unwrap_or_default())
+    format!("{TAG},{},{VOLUMES}{volumes}{}", consistency.as_str(), lineage.unwrap_or_default())
 }
 
 pub fn origin(snapshot: &SnapshotFile) -> Origin {
-    let lineage = number(snapshot, VOLUME_ID).zip(number(snapshot, GENERATION));
+    let lineage = numeric_tag(snapshot, VOLUME_ID).zip(numeric_tag(snapshot, GENERATION));
     Origin {
         cluster: snapshot.hostname.clone(),
         lineage: lineage.map(|(id, generation)| Lineage { id: VolumeId(id), generation }),
-        volumes: number(snapshot, VOLUMES),
+        volumes: numeric_tag(snapshot, VOLUMES),
     }
 }
 
-fn number<T: FromStr>(snapshot: &SnapshotFile, prefix: &str) -> Option<T> {
+fn numeric_tag<T: FromStr>(snapshot: &SnapshotFile, prefix: &str) -> Option<T> {
     snapshot.tags.iter().find_map(|tag| tag.strip_prefix(prefix)?.parse().ok())
 }

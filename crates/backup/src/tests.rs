@@ -20,27 +20,30 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 
 use crate::create::{Creation, Member, Writers};
-use crate::progress::Bars;
-use crate::repository::RepositoryHandle;
-use crate::worker::attempt;
+use crate::progress::ProgressReporter;
+use crate::repository::{BackupError, RepositoryHandle};
+use crate::worker::{JobError, run_job};
 use crate::{Access, Job, Outcome, Secret, Task};
 
 const BUCKET: &str = "backups";
 const HOST: &str = "test";
-/// Long enough for any machine.
+/// This pause limit is long enough for any machine.
 const PAUSE: std::time::Duration = std::time::Duration::from_secs(120);
 const KEYS: [&str; 2] = ["AKIAEXAMPLE", "a-secret-key"];
 
 /// A volume, and a repository for it.
-struct World {
-    place: TempDir,
+struct Fixture {
+    directory: TempDir,
     access: Access,
     /// The directory that ultimately holds the repository's files.
-    files: PathBuf,
+    repository_root: PathBuf,
+}
+
+fn secret(text: &str) -> Secret {
+    Secret::from(text.to_owned())
 }
 
 fn access(repository: &str) -> Access {
-    let secret = |text: &str| Secret::from(text.to_owned());
     Access {
         repository: repository.parse().unwrap(),
         password: secret("correct horse"),
@@ -51,71 +54,75 @@ fn access(repository: &str) -> Access {
     }
 }
 
-fn with_volume() -> TempDir {
-    let place = tempfile::tempdir().unwrap();
-    let volume = place.path().join("volume");
+fn directory_with_volume() -> TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    let volume = directory.path().join("volume");
     fs::create_dir_all(volume.join("empty/deep")).unwrap();
     fs::set_permissions(&volume, fs::Permissions::from_mode(0o2750)).unwrap();
-    let random: Vec<u8> = (0..3_000_000_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
+
+    let random: Vec<u8> = (0..3_000_000_u32).map(|index| (index.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
     fs::write(volume.join("data"), random).unwrap();
     fs::write(volume.join("nothing"), "").unwrap();
     fs::write(volume.join("empty/ä ö"), "text").unwrap();
     fs::hard_link(volume.join("empty/ä ö"), volume.join("same")).unwrap();
     symlink("data", volume.join("link")).unwrap();
-    place
+    directory
 }
 
-impl World {
-    fn in_directory() -> World {
-        let place = with_volume();
-        let files = place.path().join("repository");
-        World { access: access(files.to_str().unwrap()), files, place }
+impl Fixture {
+    fn in_directory() -> Fixture {
+        let directory = directory_with_volume();
+        let repository_root = directory.path().join("repository");
+        Fixture { access: access(repository_root.to_str().unwrap()), repository_root, directory }
     }
 
     /// The server runs until the tests finish.
-    fn in_bucket() -> World {
-        let place = with_volume();
-        let root = place.path().join("s3");
+    fn in_bucket() -> Fixture {
+        let directory = directory_with_volume();
+        let root = directory.path().join("s3");
         fs::create_dir_all(root.join(BUCKET)).unwrap();
-        let (tell, told) = std::sync::mpsc::channel();
+
+        let (address_sender, address_receiver) = std::sync::mpsc::channel();
         let service = {
             let mut service = S3ServiceBuilder::new(FileSystem::new(&root).unwrap());
             service.set_auth(SimpleAuth::from_single(KEYS[0], KEYS[1]));
             service.build()
         };
+
         thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
                 let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-                tell.send(listener.local_addr().unwrap()).unwrap();
+                address_sender.send(listener.local_addr().unwrap()).unwrap();
                 while let Ok((socket, _)) = listener.accept().await {
                     tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(socket), service.clone()));
                 }
             });
         });
-        let address = told.recv().unwrap();
+
+        let address = address_receiver.recv().unwrap();
         let access = access(&format!("s3:http://{address}/{BUCKET}/of/orca"));
-        World { access, files: root.join(BUCKET).join("of/orca"), place }
+        Fixture { access, repository_root: root.join(BUCKET).join("of/orca"), directory }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.place.path().join(name)
+        self.directory.path().join(name)
     }
 
-    fn job(&self, task: Task) -> Result<Outcome, String> {
-        attempt(Job { access: self.access.clone(), task }, &mut Writing::default())
+    fn job(&self, task: Task) -> Result<Outcome, JobError> {
+        run_job(Job { access: self.access.clone(), task }, &mut ScriptedWriters::default())
     }
 
     /// Backs up a volume that is being written to.
-    fn freeze(&self, writers: &mut dyn Writers, exclude: &[&str]) -> Snapshot {
+    fn create_frozen(&self, writers: &mut dyn Writers, exclude: &[&str]) -> Snapshot {
         let task = Task::Create(Creation { pause: PAUSE, ..self.creation(HOST, exclude) });
-        match attempt(Job { access: self.access.clone(), task }, writers) {
+        match run_job(Job { access: self.access.clone(), task }, writers) {
             Ok(Outcome::Made(mut snapshots)) => snapshots.remove(0),
             other => panic!("{other:?}"),
         }
     }
 
-    fn create(&self, exclude: &[&str]) -> Result<Snapshot, String> {
+    fn create(&self, exclude: &[&str]) -> Result<Snapshot, JobError> {
         self.create_as(HOST, exclude)
     }
 
@@ -129,7 +136,7 @@ impl World {
         }
     }
 
-    fn create_as(&self, host: &str, exclude: &[&str]) -> Result<Snapshot, String> {
+    fn create_as(&self, host: &str, exclude: &[&str]) -> Result<Snapshot, JobError> {
         self.job(Task::Create(self.creation(host, exclude))).map(|outcome| match outcome {
             // The repository does not store the reason.
             Outcome::Made(mut snapshots) => Snapshot { why: None, ..snapshots.remove(0) },
@@ -137,12 +144,12 @@ impl World {
         })
     }
 
-    fn restore(&self, snapshot: Option<&str>, into: &str) -> Result<Outcome, String> {
+    fn restore(&self, snapshot: Option<&str>, into: &str) -> Result<Outcome, JobError> {
         let snapshot = snapshot.map(str::to_owned);
         self.job(Task::Restore { volume: volume(), snapshot, host: HOST.to_owned(), into: self.path(into) })
     }
 
-    fn forget(&self, keep: RetentionPolicy) -> Result<Outcome, String> {
+    fn forget(&self, keep: RetentionPolicy) -> Result<Outcome, JobError> {
         self.job(Task::Forget { keep, host: HOST.to_owned() })
     }
 
@@ -156,7 +163,7 @@ impl World {
     /// Flips one byte in the middle of each pack.
     fn corrupt(&self) {
         let mut packs = Vec::new();
-        files(&self.files.join("data"), &mut packs);
+        collect_files(&self.repository_root.join("data"), &mut packs);
         assert!(!packs.is_empty());
         for pack in packs {
             let mut bytes = fs::read(&pack).unwrap();
@@ -167,26 +174,28 @@ impl World {
     }
 }
 
-/// A service's writes to its volume, before and after it is paused.
+/// Writers that run a callback just before they are paused, and another when they are resumed. Without the first
+/// callback, they are absent and cannot be paused.
 #[derive(Default)]
-struct Writing<'a> {
-    before: Option<Box<dyn FnMut() + 'a>>,
-    after: Option<Box<dyn FnMut() -> Result<(), String> + 'a>>,
+struct ScriptedWriters<'a> {
+    before_pause: Option<Box<dyn FnMut() + 'a>>,
+    on_resume: Option<Box<dyn FnMut() -> Result<(), BackupError> + 'a>>,
 }
 
-impl Writers for Writing<'_> {
-    fn pause(&mut self) -> Result<(), String> {
-        let before = self.before.as_mut().ok_or_else(|| "nobody can pause it".to_owned())?;
-        before();
+impl Writers for ScriptedWriters<'_> {
+    fn pause(&mut self) -> Result<(), BackupError> {
+        let before_pause =
+            self.before_pause.as_mut().ok_or_else(|| BackupError::Volume("nobody can pause it".to_owned()))?;
+        before_pause();
         Ok(())
     }
 
-    fn resume(&mut self) -> Result<(), String> {
-        self.after.as_mut().map_or(Ok(()), |after| after())
+    fn resume(&mut self) -> Result<(), BackupError> {
+        self.on_resume.as_mut().map_or(Ok(()), |on_resume| on_resume())
     }
 
     fn are_absent(&mut self) -> bool {
-        self.before.is_none()
+        self.before_pause.is_none()
     }
 }
 
@@ -194,18 +203,18 @@ fn volume() -> VolumeName {
     "shop/my_data".parse().unwrap()
 }
 
-fn files(directory: &Path, found: &mut Vec<PathBuf>) {
+fn collect_files(directory: &Path, paths: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
-        if path.is_dir() { files(&path, found) } else { found.push(path) }
+        if path.is_dir() { collect_files(&path, paths) } else { paths.push(path) }
     }
 }
 
 /// The directory contents and metadata that a restore must preserve.
-fn tree(root: &Path) -> Vec<String> {
-    let mut found = vec![format!(". {:o}", fs::metadata(root).unwrap().permissions().mode())];
-    let mut left = vec![root.to_owned()];
-    while let Some(directory) = left.pop() {
+fn describe_tree(root: &Path) -> Vec<String> {
+    let mut entries = vec![format!(". {:o}", fs::metadata(root).unwrap().permissions().mode())];
+    let mut pending = vec![root.to_owned()];
+    while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             let meta = fs::symlink_metadata(&path).unwrap();
@@ -217,153 +226,169 @@ fn tree(root: &Path) -> Vec<String> {
                     fs::read(&path)
                         .unwrap()
                         .iter()
-                        .fold(7_u64, |all, byte| { all.wrapping_mul(31).wrapping_add(u64::from(*byte)) })
+                        .fold(7_u64, |hash, byte| { hash.wrapping_mul(31).wrapping_add(u64::from(*byte)) })
                 ),
             };
-            let (name, mode) = (path.strip_prefix(root).unwrap().display().to_string(), meta.permissions().mode());
-            found.push(format!("{name} {mode:o} {:?} {content}", meta.modified().unwrap()));
+
+            let name = path.strip_prefix(root).unwrap().display().to_string();
+            let mode = meta.permissions().mode();
+            entries.push(format!("{name} {mode:o} {:?} {content}", meta.modified().unwrap()));
             if meta.is_dir() {
-                left.push(path);
+                pending.push(path);
             }
         }
     }
-    found.sort();
-    found
+
+    entries.sort();
+    entries
 }
 
-fn round_trip(world: &World) {
-    assert_eq!(world.list(), [], "no repository has no backups");
-    let first = world.create(&[]).unwrap();
+fn round_trip(fixture: &Fixture) {
+    assert_eq!(fixture.list(), [], "a missing repository has no backups");
+    let first = fixture.create(&[]).unwrap();
     assert_eq!((&first.volume, first.copied), (&volume(), CopyConsistency::InUse));
-    let before = tree(&world.path("volume"));
-    fs::write(world.path("volume/later"), "later").unwrap();
-    let second = world.create(&[]).unwrap();
+
+    let original_tree = describe_tree(&fixture.path("volume"));
+    fs::write(fixture.path("volume/later"), "later").unwrap();
+    let second = fixture.create(&[]).unwrap();
     assert!(second.added < first.added / 10, "only what is new is added: {second:?}");
-    assert_eq!(world.list(), [first.clone(), second]);
+    assert_eq!(fixture.list(), [first.clone(), second]);
 
     assert!(
-        matches!(world.restore(Some(&first.id[..8]), "back"), Ok(Outcome::Restored(restored)) if restored == first)
+        matches!(fixture.restore(Some(&first.id[..8]), "back"), Ok(Outcome::Restored(restored)) if restored == first)
     );
-    // The volume's name in the repository is that of a host.
-    assert_eq!(tree(&world.path("back/my-data")), before);
-    world.restore(None, "newest").unwrap();
-    assert_eq!(fs::read_to_string(world.path("newest/my-data/later")).unwrap(), "later");
-    assert_eq!(world.job(Task::Check), Ok(Outcome::Done));
-    let other = world.restore(Some("ffffffff"), "none").unwrap_err();
-    assert!(other.contains("shop/my_data has no backup ffffffff"), "{other}");
 
-    world.corrupt();
-    let broken = world.restore(None, "broken").unwrap_err();
-    assert!(!broken.contains("called `Result"), "{broken}");
-    let damaged = world.job(Task::Check).unwrap_err();
-    assert!(damaged.contains("the repository is corrupt"), "{damaged}");
+    // The repository stores the volume's name in host name form, with hyphens.
+    assert_eq!(describe_tree(&fixture.path("back/my-data")), original_tree);
+    fixture.restore(None, "newest").unwrap();
+    assert_eq!(fs::read_to_string(fixture.path("newest/my-data/later")).unwrap(), "later");
+    assert_eq!(fixture.job(Task::Check), Ok(Outcome::Done));
+
+    let unknown_id_error = fixture.restore(Some("ffffffff"), "none").unwrap_err().to_string();
+    assert!(unknown_id_error.contains("shop/my_data has no backup ffffffff"), "{unknown_id_error}");
+
+    fixture.corrupt();
+    let restore_error = fixture.restore(None, "broken").unwrap_err().to_string();
+    assert!(!restore_error.contains("called `Result"), "{restore_error}");
+
+    let check_error = fixture.job(Task::Check).unwrap_err().to_string();
+    assert!(check_error.contains("the repository is corrupt"), "{check_error}");
 }
 
 #[test]
-fn what_is_backed_up_to_a_directory_comes_back_and_what_is_damaged_does_not() {
-    round_trip(&World::in_directory());
+fn a_backup_in_a_directory_is_restored_unless_it_is_corrupt() {
+    round_trip(&Fixture::in_directory());
 }
 
 #[test]
-fn what_is_backed_up_to_a_bucket_comes_back_and_what_is_damaged_does_not() {
-    let mut world = World::in_bucket();
-    round_trip(&world);
-    world.access.secret_key = Secret::from("another".to_owned());
-    let refused = world.job(Task::List).unwrap_err();
+fn a_backup_in_a_bucket_is_restored_unless_it_is_corrupt() {
+    let mut fixture = Fixture::in_bucket();
+    round_trip(&fixture);
+    fixture.access.secret_key = Secret::from("another".to_owned());
+    let refused = fixture.job(Task::List).unwrap_err().to_string();
     assert!(refused.contains("SignatureDoesNotMatch") || refused.contains("403"), "{refused}");
 }
 
 #[test]
-fn another_password_opens_nothing_and_makes_no_other_repository() {
-    let mut world = World::in_directory();
-    world.create(&[]).unwrap();
-    world.access.password = Secret::from("another horse".to_owned());
-    for refused in [world.create(&[]).unwrap_err(), world.restore(None, "back").unwrap_err()] {
+fn a_wrong_password_neither_opens_nor_recreates_the_repository() {
+    let mut fixture = Fixture::in_directory();
+    fixture.create(&[]).unwrap();
+    fixture.access.password = Secret::from("another horse".to_owned());
+    for refused in
+        [fixture.create(&[]).unwrap_err().to_string(), fixture.restore(None, "back").unwrap_err().to_string()]
+    {
         assert!(refused.contains("key does not open the repository"), "{refused}");
     }
-    assert!(!world.path("back").exists());
+    assert!(!fixture.path("back").exists());
 }
 
 #[test]
-fn what_is_excluded_is_left_out_and_no_more_than_that() {
-    let world = World::in_directory();
+fn only_excluded_files_are_omitted() {
+    let fixture = Fixture::in_directory();
     for directory in ["cache", "deep/cache"] {
-        fs::create_dir_all(world.path("volume").join(directory)).unwrap();
-        fs::write(world.path("volume").join(directory).join("x.tmp"), "").unwrap();
-        fs::write(world.path("volume").join(directory).join("x"), "").unwrap();
+        fs::create_dir_all(fixture.path("volume").join(directory)).unwrap();
+        fs::write(fixture.path("volume").join(directory).join("x.tmp"), "").unwrap();
+        fs::write(fixture.path("volume").join(directory).join("x"), "").unwrap();
     }
-    world.create(&["/cache/", "*.tmp"]).unwrap();
-    world.restore(None, "back").unwrap();
-    let back = world.path("back/my-data");
-    assert!(!back.join("cache").exists() && !back.join("deep/cache/x.tmp").exists());
-    assert!(back.join("deep/cache/x").exists() && back.join("data").exists());
+
+    fixture.create(&["/cache/", "*.tmp"]).unwrap();
+    fixture.restore(None, "back").unwrap();
+    let restored = fixture.path("back/my-data");
+    assert!(!restored.join("cache").exists() && !restored.join("deep/cache/x.tmp").exists());
+    assert!(restored.join("deep/cache/x").exists() && restored.join("data").exists());
 }
 
 #[test]
 fn a_volume_that_cannot_be_read_fails_the_backup() {
-    let world = World::in_directory();
-    world.create(&[]).unwrap();
-    fs::remove_dir_all(world.path("volume")).unwrap();
-    let gone = world.create(&[]).unwrap_err();
-    assert!(gone.contains("volume"), "{gone}");
-    assert_eq!(world.list().len(), 1, "what is not whole is no backup");
+    let fixture = Fixture::in_directory();
+    fixture.create(&[]).unwrap();
+    fs::remove_dir_all(fixture.path("volume")).unwrap();
+    let error = fixture.create(&[]).unwrap_err().to_string();
+    assert!(error.contains("volume"), "{error}");
+    assert_eq!(fixture.list().len(), 1, "an incomplete backup is not listed");
 }
 
 #[test]
-fn a_repository_that_is_missing_is_made_only_where_none_was_before() {
-    let mut world = World::in_directory();
-    world.access = access(world.path("no/such/disk").to_str().unwrap());
-    let refused = world.create(&[]).unwrap_err();
-    assert!(refused.contains("no directory for the repository") && !world.path("no").exists(), "{refused}");
+fn a_missing_repository_is_created_only_if_it_never_existed() {
+    let mut fixture = Fixture::in_directory();
+    fixture.access = access(fixture.path("no/such/disk").to_str().unwrap());
+    let refused = fixture.create(&[]).unwrap_err().to_string();
+    assert!(refused.contains("no directory for the repository") && !fixture.path("no").exists(), "{refused}");
 
-    world.access = access(world.files.to_str().unwrap());
-    world.create(&[]).unwrap();
-    world.access.expected = true;
-    world.create(&[]).unwrap();
+    fixture.access = access(fixture.repository_root.to_str().unwrap());
+    fixture.create(&[]).unwrap();
+    fixture.access.expected = true;
+    fixture.create(&[]).unwrap();
+
     // An unmounted disk leaves an empty mount point.
-    fs::rename(&world.files, world.path("elsewhere")).unwrap();
-    fs::create_dir(&world.files).unwrap();
-    for refused in [world.create(&[]).unwrap_err(), world.job(Task::List).unwrap_err()] {
+    fs::rename(&fixture.repository_root, fixture.path("elsewhere")).unwrap();
+    fs::create_dir(&fixture.repository_root).unwrap();
+    for refused in [fixture.create(&[]).unwrap_err().to_string(), fixture.job(Task::List).unwrap_err().to_string()] {
         assert!(refused.contains("check that its disk is mounted"), "{refused}");
     }
-    assert_eq!(fs::read_dir(&world.files).unwrap().count(), 0);
+
+    assert_eq!(fs::read_dir(&fixture.repository_root).unwrap().count(), 0);
 }
 
 #[test]
 fn a_repository_without_its_config_is_left_as_it_is() {
-    for world in [World::in_directory(), World::in_bucket()] {
-        world.create(&[]).unwrap();
-        let (config, aside) = (world.files.join("config"), world.path("config"));
-        fs::copy(&config, &aside).unwrap();
+    for fixture in [Fixture::in_directory(), Fixture::in_bucket()] {
+        fixture.create(&[]).unwrap();
+        let config = fixture.repository_root.join("config");
+        let saved_config = fixture.path("config");
+        fs::copy(&config, &saved_config).unwrap();
         fs::remove_file(&config).unwrap();
-        for refused in [world.create(&[]).unwrap_err(), world.job(Task::List).unwrap_err()] {
+        for refused in [fixture.create(&[]).unwrap_err().to_string(), fixture.job(Task::List).unwrap_err().to_string()]
+        {
             assert!(refused.contains("the `config` file of the repository"), "{refused}");
         }
         assert!(!config.exists());
-        fs::copy(&aside, &config).unwrap();
-        assert_eq!(world.list().len(), 1);
+        fs::copy(&saved_config, &config).unwrap();
+        assert_eq!(fixture.list().len(), 1);
     }
 }
 
 #[test]
-fn damage_is_said_in_plain_words_with_the_file() {
-    for (directory, says) in [("index", "index/"), ("snapshots", "snapshots/"), ("config", "config;"), ("data", "")] {
-        let world = World::in_directory();
-        world.create(&[]).unwrap();
-        let mut damaged = Vec::new();
+fn corruption_is_reported_in_one_line_that_names_the_file() {
+    for (directory, expected_path) in
+        [("index", "index/"), ("snapshots", "snapshots/"), ("config", "config;"), ("data", "")]
+    {
+        let fixture = Fixture::in_directory();
+        fixture.create(&[]).unwrap();
+        let mut corrupted = Vec::new();
         match directory {
-            "config" => damaged.push(world.files.join("config")),
-            _ => files(&world.files.join(directory), &mut damaged),
+            "config" => corrupted.push(fixture.repository_root.join("config")),
+            _ => collect_files(&fixture.repository_root.join(directory), &mut corrupted),
         }
-        for file in damaged {
+        for file in corrupted {
             let mut bytes = fs::read(&file).unwrap();
             let middle = bytes.len() / 2;
             bytes[middle] ^= 0x40;
             fs::write(&file, bytes).unwrap();
         }
-        let why = world.restore(None, "back").unwrap_err();
-        assert!(why.starts_with(&format!("the repository is corrupt: {says}")), "{why}");
-        assert!(!why.contains("rustic") && !why.contains("nonce") && why.lines().count() == 1, "{why}");
+        let error = fixture.restore(None, "back").unwrap_err().to_string();
+        assert!(error.starts_with(&format!("the repository is corrupt: {expected_path}")), "{error}");
+        assert!(!error.contains("rustic") && !error.contains("nonce") && error.lines().count() == 1, "{error}");
     }
 }
 
@@ -371,95 +396,103 @@ fn damage_is_said_in_plain_words_with_the_file() {
 fn holes_in_files_take_no_space_after_a_restore() {
     use std::os::unix::fs::MetadataExt as _;
     const SIZE: u64 = 64 << 20;
-    let world = World::in_directory();
-    fs::File::create(world.path("volume/sparse")).unwrap().set_len(SIZE).unwrap();
-    world.create(&[]).unwrap();
-    world.restore(None, "back").unwrap();
-    let back = fs::metadata(world.path("back/my-data/sparse")).unwrap();
-    assert_eq!(back.len(), SIZE);
-    assert!(back.blocks() * 512 < SIZE / 8, "{} blocks", back.blocks());
+    let fixture = Fixture::in_directory();
+    fs::File::create(fixture.path("volume/sparse")).unwrap().set_len(SIZE).unwrap();
+    fixture.create(&[]).unwrap();
+    fixture.restore(None, "back").unwrap();
+    let restored = fs::metadata(fixture.path("back/my-data/sparse")).unwrap();
+    assert_eq!(restored.len(), SIZE);
+    assert!(restored.blocks() * 512 < SIZE / 8, "{} blocks", restored.blocks());
 }
 
 #[test]
 fn old_backups_are_forgotten_and_the_rest_can_still_be_restored() {
-    let world = World::in_directory();
+    let fixture = Fixture::in_directory();
     let ids: Vec<String> = (0..4)
         .map(|round| {
-            fs::write(world.path("volume/round"), format!("{round}")).unwrap();
-            world.create(&[]).unwrap().id
+            fs::write(fixture.path("volume/round"), format!("{round}")).unwrap();
+            fixture.create(&[]).unwrap().id
         })
         .collect();
-    assert_eq!(world.forget(RetentionPolicy::default()), Ok(Outcome::Done));
-    assert_eq!(world.list().len(), 4, "without a word nothing is deleted");
-    assert_eq!(world.forget(RetentionPolicy { last: 2, ..RetentionPolicy::default() }), Ok(Outcome::Done));
-    let left: Vec<String> = world.list().into_iter().map(|snapshot| snapshot.id).collect();
-    assert_eq!(left, ids[2..]);
-    world.restore(Some(&ids[2]), "back").unwrap();
-    assert_eq!(fs::read_to_string(world.path("back/my-data/round")).unwrap(), "2");
-    assert_eq!(world.job(Task::Check), Ok(Outcome::Done));
+    assert_eq!(fixture.forget(RetentionPolicy::default()), Ok(Outcome::Done));
+    assert_eq!(fixture.list().len(), 4, "the default policy deletes nothing");
+    assert_eq!(fixture.forget(RetentionPolicy { last: 2, ..RetentionPolicy::default() }), Ok(Outcome::Done));
+
+    let remaining: Vec<String> = fixture.list().into_iter().map(|snapshot| snapshot.id).collect();
+    assert_eq!(remaining, ids[2..]);
+    fixture.restore(Some(&ids[2]), "back").unwrap();
+    assert_eq!(fs::read_to_string(fixture.path("back/my-data/round")).unwrap(), "2");
+    assert_eq!(fixture.job(Task::Check), Ok(Outcome::Done));
 }
 
 #[test]
-fn clusters_that_share_a_repository_keep_to_their_own_backups() {
-    let world = World::in_directory();
-    let other = world.create_as("other", &[]).unwrap();
-    assert_eq!(world.restore(None, "moved"), Ok(Outcome::Restored(other)), "a new cluster has none of its own");
-    let own = world.create(&[]).unwrap();
-    let others = [world.create_as("other", &[]).unwrap(), world.create_as("other", &[]).unwrap()];
-    assert_eq!(world.restore(None, "back"), Ok(Outcome::Restored(own)));
-    let newer = world.create(&[]).unwrap();
-    assert_eq!(world.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }), Ok(Outcome::Done));
-    let left = world.list();
-    assert_eq!(left.len(), 4, "of its own, the newest; of the other, all three");
-    assert!(left.contains(&newer) && others.iter().all(|one| left.contains(one)));
+fn clusters_that_share_a_repository_restore_and_delete_their_own_backups() {
+    let fixture = Fixture::in_directory();
+    let other = fixture.create_as("other", &[]).unwrap();
+    assert_eq!(fixture.restore(None, "moved"), Ok(Outcome::Restored(other)), "a new cluster has none of its own");
+
+    let own = fixture.create(&[]).unwrap();
+    let others = [fixture.create_as("other", &[]).unwrap(), fixture.create_as("other", &[]).unwrap()];
+    assert_eq!(fixture.restore(None, "back"), Ok(Outcome::Restored(own)));
+
+    let newer = fixture.create(&[]).unwrap();
+    assert_eq!(fixture.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }), Ok(Outcome::Done));
+    let remaining = fixture.list();
+    assert_eq!(remaining.len(), 4, "this cluster keeps its newest backup, and the other keeps all three");
+    assert!(remaining.contains(&newer) && others.iter().all(|snapshot| remaining.contains(snapshot)));
 }
 
 #[test]
-fn a_clusters_state_is_one_file_that_is_read_back_as_it_was_and_kept_like_volumes() {
-    let state: Vec<u8> = (0..3_000_000_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
+fn the_cluster_state_is_read_back_unchanged_and_follows_the_retention_policy() {
+    let state: Vec<u8> = (0..3_000_000_u32).map(|time| (time.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    for world in [World::in_directory(), World::in_bucket()] {
-        world.create(&[]).unwrap();
-        let found = || RepositoryHandle::new(world.access.clone(), Bars, runtime.handle().clone()).unwrap();
-        let create = |at: u64, bytes: &[u8], said: u64| {
+    for fixture in [Fixture::in_directory(), Fixture::in_bucket()] {
+        fixture.create(&[]).unwrap();
+        let handle =
+            || RepositoryHandle::new(fixture.access.clone(), ProgressReporter, runtime.handle().clone()).unwrap();
+        let create = |time: u64, bytes: &[u8], declared_size: u64| {
             let reader = std::io::Cursor::new(bytes.to_vec());
-            found().open_or_make().unwrap().create_state(HOST, Timestamp(at), said, reader)
+            handle().open_or_create().unwrap().create_state(HOST, Timestamp(time), declared_size, reader)
         };
         let older = create(1_700_000_000_000, b"older", 5).unwrap();
         let newer = create(1_700_000_001_000, &state, state.len() as u64).unwrap();
         assert_eq!((newer.cluster.as_str(), newer.at, newer.bytes), (HOST, Timestamp(1_700_000_001_000), 3_000_000));
-        assert!(create(1_700_000_002_000, b"cut", 5).is_err(), "less arrived than there is");
+        assert!(create(1_700_000_002_000, b"cut", 5).is_err(), "fewer bytes arrived than were declared");
+
         for (backup, content) in [(&older, b"older".as_slice()), (&newer, &state)] {
             let mut read = Vec::new();
-            assert_eq!(found().open().unwrap().read_state(&backup.id, &mut read).unwrap(), *backup);
+            assert_eq!(handle().open().unwrap().read_state(&backup.id, &mut read).unwrap(), *backup);
             assert!(read == content);
         }
-        let listed = || found().open().unwrap().list_states().unwrap();
-        assert_eq!(listed().len(), 2);
-        assert_eq!(world.list().len(), 1, "it is no volume");
-        world.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }).unwrap();
-        assert_eq!(listed(), [newer]);
-        assert_eq!(world.list().len(), 1);
+
+        let list_states = || handle().open().unwrap().list_states().unwrap();
+        assert_eq!(list_states().len(), 2);
+        assert_eq!(fixture.list().len(), 1, "a state backup is not listed as a volume");
+
+        fixture.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }).unwrap();
+        assert_eq!(list_states(), [newer]);
+        assert_eq!(fixture.list().len(), 1);
     }
 }
-/// Keeps a service from writing while it is held.
-struct Held<'a> {
-    turn: &'a Mutex<()>,
-    /// Prevents the writer from repeatedly reacquiring the mutex, which is not fair.
-    is_wanted: &'a AtomicBool,
-    held: Option<MutexGuard<'a, ()>>,
+
+/// Pauses a writer thread by holding the mutex that it needs for each write.
+struct MutexWriters<'a> {
+    write_lock: &'a Mutex<()>,
+    /// This flag prevents the writer from repeatedly reacquiring the mutex, which is not fair.
+    is_pause_requested: &'a AtomicBool,
+    guard: Option<MutexGuard<'a, ()>>,
 }
 
-impl Writers for Held<'_> {
-    fn pause(&mut self) -> Result<(), String> {
-        self.is_wanted.store(true, Ordering::Relaxed);
-        self.held = Some(self.turn.lock().unwrap());
-        self.is_wanted.store(false, Ordering::Relaxed);
+impl Writers for MutexWriters<'_> {
+    fn pause(&mut self) -> Result<(), BackupError> {
+        self.is_pause_requested.store(true, Ordering::Relaxed);
+        self.guard = Some(self.write_lock.lock().unwrap());
+        self.is_pause_requested.store(false, Ordering::Relaxed);
         Ok(())
     }
 
-    fn resume(&mut self) -> Result<(), String> {
-        self.held = None;
+    fn resume(&mut self) -> Result<(), BackupError> {
+        self.guard = None;
         Ok(())
     }
 
@@ -469,56 +502,68 @@ impl Writers for Held<'_> {
 }
 
 #[test]
-fn files_that_are_written_in_step_are_in_step_in_the_backup() {
-    let world = World::in_directory();
-    let pair = ["a", "z"].map(|name| world.path("volume").join(name));
-    let (turn, is_wanted, is_over) = (Mutex::new(()), AtomicBool::new(false), AtomicBool::new(false));
+fn files_that_are_written_together_are_consistent_in_the_backup() {
+    let fixture = Fixture::in_directory();
+    let pair = ["a", "z"].map(|name| fixture.path("volume").join(name));
+    let write_lock = Mutex::new(());
+    let is_pause_requested = AtomicBool::new(false);
+    let is_finished = AtomicBool::new(false);
+
     let write = |number: u64| {
-        let _turn = turn.lock().unwrap();
+        let _guard = write_lock.lock().unwrap();
         for path in &pair {
             fs::write(path, number.to_string().repeat(1_000)).unwrap();
         }
     };
     write(0);
+
     thread::scope(|scope| {
         // Keeps the writer from running forever after a failure.
-        struct Over<'a>(&'a AtomicBool);
-        impl Drop for Over<'_> {
+        struct FinishOnDrop<'a>(&'a AtomicBool);
+        impl Drop for FinishOnDrop<'_> {
             fn drop(&mut self) {
                 self.0.store(true, Ordering::Relaxed);
             }
         }
-        let _over = Over(&is_over);
+
+        let _finish_on_drop = FinishOnDrop(&is_finished);
         scope.spawn(|| {
-            for number in (1..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-                while is_wanted.load(Ordering::Relaxed) {
+            for number in (1..).take_while(|_| !is_finished.load(Ordering::Relaxed)) {
+                while is_pause_requested.load(Ordering::Relaxed) {
                     thread::yield_now();
                 }
                 write(number);
             }
         });
-        for at in 0..5 {
-            let made = world.freeze(&mut Held { turn: &turn, is_wanted: &is_wanted, held: None }, &[]);
-            assert_eq!((made.copied, made.why), (CopyConsistency::Frozen, None));
-            let into = format!("back-{at}");
-            world.restore(Some(&made.id), &into).unwrap();
-            let [one, other] = ["a", "z"].map(|name| fs::read(world.path(&into).join("my-data").join(name)).unwrap());
-            assert!(one == other, "the two are of two moments");
+
+        for round in 0..5 {
+            let snapshot = fixture.create_frozen(
+                &mut MutexWriters { write_lock: &write_lock, is_pause_requested: &is_pause_requested, guard: None },
+                &[],
+            );
+            assert_eq!((snapshot.copied, snapshot.why), (CopyConsistency::Frozen, None));
+            let into = format!("back-{round}");
+            fixture.restore(Some(&snapshot.id), &into).unwrap();
+            let [first, second] =
+                ["a", "z"].map(|name| fs::read(fixture.path(&into).join("my-data").join(name)).unwrap());
+            assert!(first == second, "the files are from different points in time");
         }
     });
-    assert_eq!(world.list().len(), 5, "none is left of what was copied in use");
+
+    assert_eq!(fixture.list().len(), 5, "no snapshot of a first pass remains");
 }
 
 #[test]
-fn a_frozen_backup_has_all_that_was_there_and_nothing_that_came_later() {
-    let world = World::in_directory();
-    let path = |name: &str| world.path("volume").join(name);
+fn a_frozen_backup_has_exactly_the_content_at_the_time_of_the_pause() {
+    let fixture = Fixture::in_directory();
+    let path = |name: &str| fixture.path("volume").join(name);
     fs::create_dir(path("old")).unwrap();
     for name in ["old/kept", "removed", "replaced", "grown", "secret.tmp"] {
         fs::write(path(name), name).unwrap();
     }
-    let first = world.create(&["*.tmp"]).unwrap();
-    let mut then = Vec::new();
+
+    let first = fixture.create(&["*.tmp"]).unwrap();
+    let mut expected_tree = Vec::new();
     let write = || {
         // The contents keep their timestamps but get a new path.
         fs::rename(path("old"), path("new")).unwrap();
@@ -531,41 +576,50 @@ fn a_frozen_backup_has_all_that_was_there_and_nothing_that_came_later() {
         sparse.write_at(b"in the middle", 3 << 20).unwrap();
         sparse.set_len(8 << 20).unwrap();
         fs::write(path("another.tmp"), "").unwrap();
-        then = tree(&world.path("volume"));
+        expected_tree = describe_tree(&fixture.path("volume"));
     };
-    let go_on = || {
+
+    let write_after_resume = || {
         fs::write(path("grown"), "and again").unwrap();
         fs::write(path("later"), "").unwrap();
         fs::remove_file(path("new/kept")).unwrap();
         Ok(())
     };
-    let mut writing = Writing { before: Some(Box::new(write)), after: Some(Box::new(go_on)) };
-    let made = world.freeze(&mut writing, &["*.tmp"]);
-    drop(writing);
-    assert_eq!((made.copied, made.why.as_ref()), (CopyConsistency::Frozen, None));
-    assert_eq!(world.list(), [first, made]);
-    world.restore(None, "back").unwrap();
-    then.retain(|entry| !entry.contains(".tmp "));
-    assert_eq!(tree(&world.path("back/my-data")), then);
-    assert_eq!(world.job(Task::Check), Ok(Outcome::Done));
+
+    let mut writers =
+        ScriptedWriters { before_pause: Some(Box::new(write)), on_resume: Some(Box::new(write_after_resume)) };
+    let snapshot = fixture.create_frozen(&mut writers, &["*.tmp"]);
+    drop(writers);
+    assert_eq!((snapshot.copied, snapshot.why.as_ref()), (CopyConsistency::Frozen, None));
+    assert_eq!(fixture.list(), [first, snapshot]);
+
+    fixture.restore(None, "back").unwrap();
+    expected_tree.retain(|entry| !entry.contains(".tmp "));
+    assert_eq!(describe_tree(&fixture.path("back/my-data")), expected_tree);
+    assert_eq!(fixture.job(Task::Check), Ok(Outcome::Done));
 
     // Files that changed during the backup are read again and found to be already stored.
-    let again = world.create(&["*.tmp"]).unwrap();
-    world.restore(None, "again").unwrap();
-    assert_eq!(fs::read_to_string(world.path("again/my-data/grown")).unwrap(), "and again");
+    let again = fixture.create(&["*.tmp"]).unwrap();
+    fixture.restore(None, "again").unwrap();
+    assert_eq!(fs::read_to_string(fixture.path("again/my-data/grown")).unwrap(), "and again");
     assert!(again.added < 100_000, "{again:?}");
 }
 
 #[test]
-fn a_backup_that_could_not_be_frozen_says_so_and_is_one_all_the_same() {
-    let world = World::in_directory();
-    let refused = world.freeze(&mut Writing::default(), &[]);
+fn a_backup_that_could_not_be_frozen_is_stored_and_reports_the_reason() {
+    let fixture = Fixture::in_directory();
+    let refused = fixture.create_frozen(&mut ScriptedWriters::default(), &[]);
     assert_eq!((refused.copied, refused.why.as_deref()), (CopyConsistency::InUse, Some("nobody can pause it")));
-    let after = || Err("it went on too early".to_owned());
-    let early = world.freeze(&mut Writing { before: Some(Box::new(|| {})), after: Some(Box::new(after)) }, &[]);
+
+    let on_resume = || Err(BackupError::Volume("it went on too early".to_owned()));
+    let early = fixture.create_frozen(
+        &mut ScriptedWriters { before_pause: Some(Box::new(|| {})), on_resume: Some(Box::new(on_resume)) },
+        &[],
+    );
     assert_eq!((early.copied, early.why.as_deref()), (CopyConsistency::InUse, Some("it went on too early")));
-    let ids: Vec<String> = world.list().into_iter().map(|snapshot| snapshot.id).collect();
+
+    let ids: Vec<String> = fixture.list().into_iter().map(|snapshot| snapshot.id).collect();
     assert_eq!(ids, [refused.id, early.id]);
-    world.restore(None, "back").unwrap();
-    assert_eq!(tree(&world.path("back/my-data")), tree(&world.path("volume")));
+    fixture.restore(None, "back").unwrap();
+    assert_eq!(describe_tree(&fixture.path("back/my-data")), describe_tree(&fixture.path("volume")));
 }

@@ -9,46 +9,57 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use crate::create::Writers;
-use crate::progress::{Bars, tell};
+use crate::progress::{ProgressReporter, send_message};
 use crate::repository::{BackupError, OpenRepository, RepositoryHandle};
 use crate::state::{Input, Output};
 use crate::{Job, NICE, Outcome, Task, WorkerInput, WorkerMessage};
 
 /// The interval between checks for activity of this process.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const ACTIVITY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A process that uses less CPU time between two checks is waiting for a hung disk or server.
-const IDLE_MAX: Duration = Duration::from_millis(5);
+const IDLE_CPU_TIME_MAX: Duration = Duration::from_millis(5);
+
+/// The message of the error or panic that ended a job.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct JobError(pub String);
 
 /// Reads a job from standard input. Exits when the other end is closed.
 pub fn work() -> ExitCode {
-    leave_no_core();
+    disable_core_dumps();
     let mut line = String::new();
     if io::stdin().lock().read_line(&mut line).is_err() {
         return ExitCode::FAILURE;
     }
+
     let Ok(job) = serde_json::from_str::<Job>(&line) else { return ExitCode::FAILURE };
-    // Best effort: the kernel may refuse.
+    // The kernel should kill this process first when memory runs out. It may refuse the setting, which is harmless.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     drop(zeroize::Zeroizing::new(line));
-    let (answer, answers) = mpsc::channel();
+
+    let (response_sender, responses) = mpsc::channel();
     // A job that is followed by a file detects an early end of input itself, and has little to do after that.
     if !matches!(job.task, Task::CreateState { .. }) {
         std::thread::spawn(move || {
             // The input ends when the caller exits.
             for line in io::stdin().lock().lines().map_while(Result::ok) {
-                let Ok(said) = serde_json::from_str::<WorkerInput>(&line) else { break };
-                let _ = answer.send(said);
+                let Ok(response) = serde_json::from_str::<WorkerInput>(&line) else { break };
+                let _ = response_sender.send(response);
             }
             std::process::exit(1);
         });
     }
-    std::thread::spawn(tell_of_work);
+
+    std::thread::spawn(report_activity);
     // Panic messages are returned as the failure reason.
     std::panic::set_hook(Box::new(|_| {}));
-    tell(&match attempt(job, &mut RemoteWriters(answers)) {
+
+    let result = match run_job(job, &mut RemoteWriters(responses)) {
         Ok(outcome) => WorkerMessage::Ended(outcome),
-        Err(why) => WorkerMessage::Failed(why),
-    });
+        Err(error) => WorkerMessage::Failed(error.0),
+    };
+    send_message(&result);
+
     // Library threads may still be blocked.
     std::process::exit(0)
 }
@@ -57,62 +68,66 @@ pub fn work() -> ExitCode {
 struct RemoteWriters(Receiver<WorkerInput>);
 
 impl RemoteWriters {
-    fn ask(&mut self, question: &WorkerMessage) -> Result<(), String> {
-        tell(question);
+    /// Sends a request to the parent process and waits for its response.
+    fn request(&mut self, message: &WorkerMessage) -> Result<(), BackupError> {
+        send_message(message);
         match self.0.recv() {
             Ok(WorkerInput::Done) => Ok(()),
-            Ok(WorkerInput::Failed(why)) => Err(why),
-            Err(error) => Err(error.to_string()),
+            Ok(WorkerInput::Failed(reason)) => Err(BackupError::Volume(reason)),
+            Err(error) => Err(BackupError::Volume(error.to_string())),
         }
     }
 }
 
 impl Writers for RemoteWriters {
-    fn pause(&mut self) -> Result<(), String> {
-        self.ask(&WorkerMessage::Pause)
+    fn pause(&mut self) -> Result<(), BackupError> {
+        self.request(&WorkerMessage::Pause)
     }
 
-    fn resume(&mut self) -> Result<(), String> {
-        self.ask(&WorkerMessage::Resume)
+    fn resume(&mut self) -> Result<(), BackupError> {
+        self.request(&WorkerMessage::Resume)
     }
 
     fn are_absent(&mut self) -> bool {
-        self.ask(&WorkerMessage::CheckIdle).is_ok()
+        self.request(&WorkerMessage::CheckIdle).is_ok()
     }
 }
 
-/// The library reports no progress while it reads back a restored volume, which can take hours.
-fn tell_of_work() {
-    let used = || {
-        let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-        Duration::try_from(used).unwrap_or_default()
-    };
-    let mut before = used();
+/// Notifies the parent regularly while this process uses CPU time. The library reports no progress while it reads back
+/// a restored volume, which can take hours.
+fn report_activity() {
+    let mut before = cpu_time();
     loop {
-        std::thread::sleep(LOOK_EVERY);
-        let now = used();
-        if now.saturating_sub(before) > IDLE_MAX {
-            tell(&WorkerMessage::Working);
+        std::thread::sleep(ACTIVITY_CHECK_INTERVAL);
+        let now = cpu_time();
+        if now.saturating_sub(before) > IDLE_CPU_TIME_MAX {
+            send_message(&WorkerMessage::Working);
         }
         before = now;
     }
 }
 
-/// Runs the job. The library panics when it restores unreadable data.
-pub fn attempt(job: Job, writers: &mut dyn Writers) -> Result<Outcome, String> {
+fn cpu_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    Duration::try_from(time).unwrap_or_default()
+}
+
+/// Runs the job and converts a panic into an error, because the library panics when it restores unreadable data.
+pub fn run_job(job: Job, writers: &mut dyn Writers) -> Result<Outcome, JobError> {
     match catch_unwind(AssertUnwindSafe(|| run(job, writers))) {
-        Ok(done) => done.map_err(|fault| fault.to_string()),
+        Ok(result) => result.map_err(|error| JobError(error.to_string())),
         Err(panic) => {
-            let words = panic.downcast_ref::<String>().map(String::as_str);
-            Err(panicked(words.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("an unknown panic")))
+            let message = panic.downcast_ref::<String>().map(String::as_str);
+            let message = message.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("an unknown panic");
+            Err(JobError(panic_reason(message)))
         }
     }
 }
 
 /// Extracts the library's error from a panic message, which contains it in debug format.
-fn panicked(words: &str) -> String {
-    let guidance = words.split_once("guidance: \"").and_then(|(_, rest)| rest.split_once("\", docs_url"));
-    guidance.map_or_else(|| words.to_owned(), |(guidance, _)| crate::store::panicked(guidance))
+fn panic_reason(message: &str) -> String {
+    let guidance = message.split_once("guidance: \"").and_then(|(_, rest)| rest.split_once("\", docs_url"));
+    guidance.map_or_else(|| message.to_owned(), |(guidance, _)| crate::store::describe_panic(guidance))
 }
 
 fn run(job: Job, writers: &mut dyn Writers) -> Result<Outcome, BackupError> {
@@ -123,47 +138,47 @@ fn run(job: Job, writers: &mut dyn Writers) -> Result<Outcome, BackupError> {
 
 fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcome, BackupError> {
     let Job { access, task } = job;
-    let found = RepositoryHandle::new(access, Bars, runtime)?;
+    let handle = RepositoryHandle::new(access, ProgressReporter, runtime)?;
     Ok(match task {
-        Task::Create(asked) => Outcome::Made(yielding(found.open_or_make()?).create(&asked, writers)?),
-        Task::List if !found.is_there()? => Outcome::Listed(Vec::new(), Vec::new()),
+        Task::Create(request) => Outcome::Made(with_low_priority(handle.open_or_create()?).create(&request, writers)?),
+        Task::List if !handle.exists()? => Outcome::Listed(Vec::new(), Vec::new()),
         Task::List => {
-            let opened = found.open()?;
-            Outcome::Listed(opened.list()?, opened.list_states()?)
+            let repository = handle.open()?;
+            Outcome::Listed(repository.list()?, repository.list_states()?)
         }
         Task::Restore { volume, snapshot, host, into } => {
-            Outcome::Restored(yielding(found.open()?).restore(&volume, snapshot.as_deref(), &host, &into)?)
+            Outcome::Restored(with_low_priority(handle.open()?).restore(&volume, snapshot.as_deref(), &host, &into)?)
         }
         Task::Check => {
-            yielding(found.open()?).check()?;
+            with_low_priority(handle.open()?).check()?;
             Outcome::Done
         }
         Task::Forget { keep, host } => {
-            yielding(found.open()?).forget(keep, &host)?;
+            with_low_priority(handle.open()?).forget(keep, &host)?;
             Outcome::Done
         }
-        Task::CreateState { host, at, bytes } => {
-            Outcome::StateMade(yielding(found.open_or_make()?).create_state(&host, at, bytes, Input { left: bytes })?)
-        }
+        Task::CreateState { host, at, bytes } => Outcome::StateMade(
+            with_low_priority(handle.open_or_create()?).create_state(&host, at, bytes, Input { remaining: bytes })?,
+        ),
         Task::ReadState { id } => {
-            yielding(found.open()?).read_state(&id, &mut Output)?;
+            with_low_priority(handle.open()?).read_state(&id, &mut Output)?;
             Outcome::Done
         }
     })
 }
 
-/// Lowers the CPU priority. This is not done earlier because the key takes a second of CPU time, and a caller may be
-/// waiting.
-fn yielding(opened: OpenRepository) -> OpenRepository {
+/// Lowers the CPU priority. This is not done before the repository is open, because deriving the key takes a second of
+/// CPU time, and a caller may be waiting.
+fn with_low_priority(repository: OpenRepository) -> OpenRepository {
     // Applies to this thread and those it spawns. Skipped in tests, which share a process and would delay other tests.
     if cfg!(not(test)) {
         let _ = rustix::process::nice(NICE);
     }
-    opened
+    repository
 }
 
 /// A core dump would contain the repository's password.
-fn leave_no_core() {
+fn disable_core_dumps() {
     let none = rustix::process::Rlimit { current: Some(0), maximum: Some(0) };
     let _ = rustix::process::setrlimit(rustix::process::Resource::Core, none);
 }

@@ -1,7 +1,7 @@
 //! The blobs that a backup may refer to instead of storing them again.
 //!
-//! An index file can list a pack that no longer exists. The blobs of such a pack count as absent, so the backup stores them
-//! again. Every pack that the backup refers to is recorded, and checked once more before the snapshot is written.
+//! An index file can list a pack that no longer exists. The blobs of such a pack count as absent, so the backup stores
+//! them again. Every pack that the backup refers to is recorded, and checked once more before the snapshot is written.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::num::NonZeroU32;
@@ -32,10 +32,10 @@ pub struct Index {
     /// Whether a tree is readable, for the trees that this backup has read or written.
     readable: HashMap<Id, bool>,
     /// Pairs of a blob and a missing or truncated pack that is listed for it.
-    lost: BTreeSet<(Id, Id)>,
+    lost_blobs: BTreeSet<(Id, Id)>,
     /// Lost packs that are listed for a blob of this backup. A restore could choose them over the new copy.
-    misleading: BTreeSet<Id>,
-    unsaved: NewFile,
+    packs_to_unlist: BTreeSet<Id>,
+    unsaved: NewIndexFile,
     saved_at: Instant,
 }
 
@@ -46,7 +46,7 @@ struct PackState {
 }
 
 #[derive(Default, Serialize)]
-struct NewFile {
+struct NewIndexFile {
     packs: Vec<Pack>,
 }
 
@@ -90,17 +90,18 @@ impl Index {
             data: BTreeMap::new(),
             trees: BTreeMap::new(),
             readable: HashMap::new(),
-            lost: BTreeSet::new(),
-            misleading: BTreeSet::new(),
-            unsaved: NewFile::default(),
+            lost_blobs: BTreeSet::new(),
+            packs_to_unlist: BTreeSet::new(),
+            unsaved: NewIndexFile::default(),
             saved_at: Instant::now(),
         };
+
         for file in &files {
             for pack in index.read(file)?.packs.iter().map(Pack::from) {
                 if is_intact(&sizes, &pack.id, pack.size) {
                     index.insert(&pack, false);
                 } else {
-                    index.lost.extend(pack.blobs.iter().map(|blob| (blob.id, pack.id)));
+                    index.lost_blobs.extend(pack.blobs.iter().map(|blob| (blob.id, pack.id)));
                 }
             }
         }
@@ -109,8 +110,8 @@ impl Index {
 
     /// Records that the backup needs this blob. Returns false if it has to be stored.
     pub fn reference(&mut self, kind: BlobType, id: &Id) -> bool {
-        let lost = self.lost.range((*id, Id::default())..).take_while(|(blob, _)| blob == id);
-        self.misleading.extend(lost.map(|(_, pack)| *pack));
+        let lost_blobs = self.lost_blobs.range((*id, Id::default())..).take_while(|(blob, _)| blob == id);
+        self.packs_to_unlist.extend(lost_blobs.map(|(_, pack)| *pack));
         let pack = match kind {
             BlobType::Data => self.data.get(id).copied(),
             BlobType::Tree => self.trees.get(id).map(|(pack, _)| *pack),
@@ -160,42 +161,48 @@ impl Index {
 
     /// Removes lost packs from the index files if this backup has stored one of their blobs again.
     pub fn repair(&mut self, encoder: &mut Encoder) -> RusticResult<()> {
-        let misleading = std::mem::take(&mut self.misleading);
-        if misleading.is_empty() {
+        let packs_to_unlist = std::mem::take(&mut self.packs_to_unlist);
+        if packs_to_unlist.is_empty() {
             return Ok(());
         }
+
         for id in self.store.list(FileType::Index)? {
             let mut file = self.read(&id)?;
             let count = file.packs.len();
-            file.packs.retain(|pack| !misleading.contains(&*pack.id));
+            file.packs.retain(|pack| !packs_to_unlist.contains(&*pack.id));
             if file.packs.len() < count {
                 self.write(encoder.encode_file(&file)?)?;
                 self.store.remove(FileType::Index, &id, false)?;
                 self.files.remove(&id);
             }
         }
-        self.lost.retain(|(_, pack)| !misleading.contains(pack));
+
+        self.lost_blobs.retain(|(_, pack)| !packs_to_unlist.contains(pack));
         Ok(())
     }
 
-    /// Fails unless every referenced pack exists and is listed in an index file. Locks do not ensure this: older versions
-    /// of Orca and other programs prune without them.
+    /// Fails unless every referenced pack exists and is listed in an index file. Locks do not ensure this: older
+    /// versions of Orca and other programs prune without them.
     pub fn verify(&self) -> RusticResult<()> {
-        let referenced = || self.packs.iter().filter(|pack| pack.is_referenced);
         let sizes = pack_sizes(&*self.store)?;
-        let mut missing = referenced().find(|pack| !is_intact(&sizes, &pack.id, pack.size));
+        let mut missing = self.referenced_packs().find(|pack| !is_intact(&sizes, &pack.id, pack.size));
         let files: BTreeSet<Id> = self.store.list(FileType::Index)?.into_iter().collect();
         if missing.is_none() && !self.files.is_subset(&files) {
             let mut listed = BTreeSet::new();
             for file in &files {
                 listed.extend(self.read(file)?.packs.iter().map(|pack| *pack.id));
             }
-            missing = referenced().find(|pack| !listed.contains(&pack.id));
+            missing = self.referenced_packs().find(|pack| !listed.contains(&pack.id));
         }
+
         let Some(pack) = missing else { return Ok(()) };
         let path = store::path(FileType::Pack, &pack.id);
         let text = format!("{path} was removed from the repository during the backup; run the backup again");
         Err(RusticError::new(ErrorKind::Repository, text))
+    }
+
+    fn referenced_packs(&self) -> impl Iterator<Item = &PackState> {
+        self.packs.iter().filter(|pack| pack.is_referenced)
     }
 
     fn insert(&mut self, pack: &Pack, is_referenced: bool) {
@@ -225,8 +232,12 @@ impl Index {
 impl From<&IndexPack> for Pack {
     fn from(pack: &IndexPack) -> Pack {
         let blobs = pack.blobs.iter().map(|blob| {
-            let at = blob.location;
-            let extent = Extent { offset: at.offset, length: at.length, uncompressed_length: at.uncompressed_length };
+            let location = blob.location;
+            let extent = Extent {
+                offset: location.offset,
+                length: location.length,
+                uncompressed_length: location.uncompressed_length,
+            };
             Blob { id: *blob.id, kind: blob.tpe, extent }
         });
         Pack { id: *pack.id, blobs: blobs.collect(), size: pack.pack_size() }
@@ -238,5 +249,5 @@ fn pack_sizes(store: &dyn Store) -> RusticResult<HashMap<Id, u32>> {
 }
 
 fn is_intact(sizes: &HashMap<Id, u32>, pack: &Id, size: u32) -> bool {
-    sizes.get(pack).is_some_and(|found| *found >= size)
+    sizes.get(pack).is_some_and(|actual_size| *actual_size >= size)
 }

@@ -9,7 +9,7 @@ use rustic_core::repofile::{BlobType, ConfigFile};
 use rustic_core::{FileType, Id, RusticResult};
 
 use crate::archive::index::{Blob, Extent, Pack};
-use crate::codec::{Encoder, hash, unencodable};
+use crate::codec::{Encoder, encoding_error, hash};
 use crate::store::Store;
 
 /// Limits the size of a pack's header and of its entry in the index.
@@ -41,11 +41,10 @@ impl Packer {
 
     /// Returns the number of bytes that the blob takes in the pack.
     pub fn add(&mut self, encoder: &mut Encoder, id: Id, blob: &[u8]) -> RusticResult<u32> {
-        let narrow = |length: usize| u32::try_from(length).map_err(unencodable);
-        let offset = narrow(self.content.len())?;
+        let offset = to_u32(self.content.len())?;
         let is_compressed = encoder.encode_blob(blob, &mut self.content)?;
-        let length = narrow(self.content.len())? - offset;
-        let uncompressed_length = NonZeroU32::new(narrow(blob.len())?).filter(|_| is_compressed);
+        let length = to_u32(self.content.len())? - offset;
+        let uncompressed_length = NonZeroU32::new(to_u32(blob.len())?).filter(|_| is_compressed);
         self.blobs.push(Blob { id, kind: self.kind, extent: Extent { offset, length, uncompressed_length } });
         self.pending.insert(id);
         Ok(length)
@@ -57,30 +56,43 @@ impl Packer {
 
     /// Waits for the running upload and returns its pack. Then starts to upload the current pack, unless it is empty.
     pub fn rotate(&mut self, encoder: &Encoder) -> RusticResult<Option<Pack>> {
-        let join = |upload: JoinHandle<_>| upload.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        let uploaded: Option<Pack> = self.upload.take().map(join).transpose()?;
+        let uploaded: Option<Pack> = self.upload.take().map(join_upload).transpose()?;
         for blob in uploaded.iter().flat_map(|pack| &pack.blobs) {
             self.pending.remove(&blob.id);
         }
+
         if self.blobs.is_empty() {
             return Ok(uploaded);
         }
-        let (mut content, blobs) = (std::mem::take(&mut self.content), std::mem::take(&mut self.blobs));
+
+        let mut content = std::mem::take(&mut self.content);
+        let blobs = std::mem::take(&mut self.blobs);
         let header = encoder.cipher().encrypt(&header(&blobs));
         content.extend_from_slice(&header);
-        content.extend_from_slice(&u32::try_from(header.len()).map_err(unencodable)?.to_le_bytes());
-        let size = u32::try_from(content.len()).map_err(unencodable)?;
+        content.extend_from_slice(&to_u32(header.len())?.to_le_bytes());
+
+        let size = to_u32(content.len())?;
         let store = self.store.clone();
         self.upload = Some(thread::spawn(move || {
             let id = hash(&content);
             store.write_bytes(FileType::Pack, &id, false, content.into())?;
             Ok(Pack { id, blobs, size })
         }));
+
         Ok(uploaded)
     }
 }
 
-/// For each blob: its type, its length, its uncompressed length if it is compressed, and its ID.
+fn to_u32(length: usize) -> RusticResult<u32> {
+    u32::try_from(length).map_err(encoding_error)
+}
+
+/// Waits for an upload, and propagates a panic of its thread.
+fn join_upload(upload: JoinHandle<RusticResult<Pack>>) -> RusticResult<Pack> {
+    upload.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// The pack's header, which lists each blob's type, length, uncompressed length if it is compressed, and ID.
 fn header(blobs: &[Blob]) -> Vec<u8> {
     let mut header = Vec::new();
     for Blob { id, kind, extent } in blobs {

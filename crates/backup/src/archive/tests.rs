@@ -16,9 +16,9 @@ use tokio::runtime::Runtime;
 
 use super::{Archiver, Draft};
 use crate::chunker::Chunker;
-use crate::progress::Bars;
-use crate::repository::{OpenRepository, RepositoryHandle, hole_bytes, path_of};
-use crate::source::{Opening, Volume};
+use crate::progress::ProgressReporter;
+use crate::repository::{OpenRepository, RepositoryHandle, hole_bytes, snapshot_path};
+use crate::source::{UnopenedFile, Volume};
 use crate::{Access, Secret};
 
 const PASSWORD: &str = "correct horse";
@@ -30,11 +30,11 @@ struct Fixture {
 }
 
 /// A volume whose entries were listed before its files changed.
-struct Listed(std::sync::Mutex<Vec<RusticResult<ReadSourceEntry<Opening>>>>);
+struct ListedVolume(std::sync::Mutex<Vec<RusticResult<ReadSourceEntry<UnopenedFile>>>>);
 
-impl ReadSource for Listed {
-    type Open = Opening;
-    type Iter = std::vec::IntoIter<RusticResult<ReadSourceEntry<Opening>>>;
+impl ReadSource for ListedVolume {
+    type Open = UnopenedFile;
+    type Iter = std::vec::IntoIter<RusticResult<ReadSourceEntry<UnopenedFile>>>;
 
     fn size(&self) -> RusticResult<Option<u64>> {
         Ok(None)
@@ -67,18 +67,22 @@ impl Fixture {
             secret_key: Secret::default(),
             expected: false,
         };
-        RepositoryHandle::new(access, Bars, self.runtime.handle().clone()).unwrap().open_or_make().unwrap()
+
+        RepositoryHandle::new(access, ProgressReporter, self.runtime.handle().clone())
+            .unwrap()
+            .open_or_create()
+            .unwrap()
     }
 
-    fn list_volume(&self) -> Listed {
-        Listed(Vec::from_iter(Volume::new(&self.path("volume"), "data", &[]).unwrap().entries()).into())
+    fn list_volume(&self) -> ListedVolume {
+        ListedVolume(Vec::from_iter(Volume::new(&self.path("volume"), "data", &[]).unwrap().entries()).into())
     }
 
-    fn draft(&self, archiver: &Archiver, source: &Listed) -> Draft {
-        archiver.write(source, &self.path("volume"), &path_of(&volume()), snapshot(), None).unwrap()
+    fn draft(&self, archiver: &Archiver, source: &ListedVolume) -> Draft {
+        archiver.write(source, &self.path("volume"), &snapshot_path(&volume()), snapshot(), None).unwrap()
     }
 
-    fn back_up(&self, source: &Listed) -> SnapshotFile {
+    fn back_up(&self, source: &ListedVolume) -> SnapshotFile {
         let archiver = self.open().archiver().unwrap();
         archiver.commit(self.draft(&archiver, source)).unwrap()
     }
@@ -99,9 +103,9 @@ impl Fixture {
         assert!(checked.status.success(), "{checked:?}");
     }
 
-    fn remove_all(opened: &OpenRepository, kind: FileType) {
-        for id in opened.store.list(kind).unwrap() {
-            opened.store.remove(kind, &id, false).unwrap();
+    fn remove_all(repository: &OpenRepository, kind: FileType) {
+        for id in repository.store.list(kind).unwrap() {
+            repository.store.remove(kind, &id, false).unwrap();
         }
     }
 }
@@ -114,6 +118,11 @@ fn snapshot() -> SnapshotFile {
     let mut options = SnapshotOptions::default();
     options.host = Some(HOST.to_owned());
     options.add_tags(&format!("orca,{}", CopyConsistency::AtRest.as_str())).unwrap().to_snapshot().unwrap()
+}
+
+fn read_xattr(path: &Path, name: &str) -> rustix::io::Result<Vec<u8>> {
+    let mut value = vec![0_u8; 256];
+    rustix::fs::getxattr(path, name, &mut value[..]).map(|length| value[..length].to_vec())
 }
 
 fn random_bytes(seed: u64, length: usize) -> Vec<u8> {
@@ -131,6 +140,7 @@ fn a_file_that_shrinks_during_the_backup_is_stored_with_the_size_that_was_read()
     fs::remove_file(fixture.path("volume/replaced")).unwrap();
     std::os::unix::fs::symlink("table", fixture.path("volume/replaced")).unwrap();
     fixture.back_up(&listed);
+
     let restored = fixture.restore();
     assert_eq!((restored.bytes, restored.resized), (6, Vec::new()));
     assert_eq!(fs::read_to_string(fixture.path("restored/data/table")).unwrap(), "page 1");
@@ -150,12 +160,13 @@ fn a_file_that_is_replaced_by_a_larger_one_during_the_backup_is_not_truncated() 
 }
 
 #[test]
-fn a_backup_of_an_earlier_release_restores_with_wrong_sizes_named_and_shares_its_blobs() {
+fn a_backup_of_an_earlier_release_restores_with_a_report_of_wrong_sizes_and_shares_its_blobs() {
     let fixture = Fixture::new();
     fs::write(fixture.path("volume/large"), random_bytes(1, 4 << 20)).unwrap();
     for name in ["grown", "was-empty"] {
         fs::write(fixture.path("volume").join(name), "page 1").unwrap();
     }
+
     let listed = fixture.list_volume();
     for entry in listed.0.lock().unwrap().iter_mut().flatten() {
         match entry.node.name.as_str() {
@@ -165,17 +176,21 @@ fn a_backup_of_an_earlier_release_restores_with_wrong_sizes_named_and_shares_its
             _ => {}
         }
     }
+
     // Earlier releases used the library's archiver.
     let mut options = BackupOptions::default();
-    options.as_path = Some(path_of(&volume()));
+    options.as_path = Some(snapshot_path(&volume()));
+
     let repository = fixture.open().repository.to_indexed_ids().unwrap();
     repository.archive(&options, &listed, snapshot(), &[fixture.path("volume")]).unwrap();
     assert_eq!(fixture.restore().resized, ["grown", "table", "was-empty"]);
+
     for name in ["grown", "large", "table", "was-empty"] {
         let [restored, original] =
             ["restored/data", "volume"].map(|root| fs::read(fixture.path(root).join(name)).unwrap());
         assert!(restored == original, "{name}");
     }
+
     fs::rename(fixture.path("volume/large"), fixture.path("volume/renamed")).unwrap();
     let summary = fixture.back_up(&fixture.list_volume()).summary.unwrap();
     assert_eq!((summary.files_new, summary.data_blobs), (1, 0), "both archivers split a file alike");
@@ -188,6 +203,7 @@ fn names_of_one_inode_are_restored_as_hard_links_only_if_they_had_the_same_conte
     for name in ["volume/twin", "volume/was-twin"] {
         fs::hard_link(fixture.path("volume/table"), fixture.path(name)).unwrap();
     }
+
     let listed = fixture.list_volume();
     fs::write(fixture.path("next"), "other").unwrap();
     fs::rename(fixture.path("next"), fixture.path("volume/was-twin")).unwrap();
@@ -202,11 +218,13 @@ fn an_unchanged_file_is_stored_again_if_its_pack_is_missing() {
     let fixture = Fixture::new();
     fixture.back_up(&fixture.list_volume());
     assert_eq!(fixture.back_up(&fixture.list_volume()).summary.unwrap().files_unmodified, 1);
+
     let store = fixture.open().store;
     // The pack with the trees is larger.
     let (data, _) = store.list_with_size(FileType::Pack).unwrap().into_iter().min_by_key(|(_, size)| *size).unwrap();
     store.remove(FileType::Pack, &data, false).unwrap();
     assert_eq!(fixture.back_up(&fixture.list_volume()).summary.unwrap().data_blobs, 1);
+
     fixture.restore();
     assert_eq!(fs::read_to_string(fixture.path("restored/data/table")).unwrap(), "page 1, page 2");
     fixture.assert_restic_accepts();
@@ -217,15 +235,18 @@ fn backups_after_a_corrupt_parent_tree_do_not_depend_on_it() {
     let fixture = Fixture::new();
     fixture.back_up(&fixture.list_volume());
     let store = fixture.open().store;
+
     // The pack with the trees is larger.
     let (trees, size) =
         store.list_with_size(FileType::Pack).unwrap().into_iter().max_by_key(|(_, size)| *size).unwrap();
     store.write_bytes(FileType::Pack, &trees, false, vec![0_u8; size as usize].into()).unwrap();
     assert_eq!(fixture.back_up(&fixture.list_volume()).summary.unwrap().files_new, 1);
     assert_eq!(fixture.back_up(&fixture.list_volume()).summary.unwrap().files_unmodified, 1);
+
     let id = fixture.restore().id;
     let restored = fixture.restic(&["restore", &id, "--target", fixture.path("by-restic").to_str().unwrap()]);
     assert!(restored.status.success(), "{restored:?}");
+
     for path in ["restored/data/table", "by-restic/shop/data/table"] {
         assert_eq!(fs::read_to_string(fixture.path(path)).unwrap(), "page 1, page 2");
     }
@@ -238,10 +259,10 @@ fn no_snapshot_is_written_if_reused_data_disappears_during_the_backup() {
         fixture.back_up(&fixture.list_volume());
         let archiver = fixture.open().archiver().unwrap();
         let draft = fixture.draft(&archiver, &fixture.list_volume());
-        Fixture::remove_all(&archiver.opened, kind);
+        Fixture::remove_all(&archiver.repository, kind);
         let error = archiver.commit(draft).unwrap_err().to_string();
         assert!(error.contains("was removed from the repository during the backup"), "{error}");
-        assert_eq!(archiver.opened.list().unwrap().len(), 1);
+        assert_eq!(archiver.repository.list().unwrap().len(), 1);
     }
 }
 
@@ -252,19 +273,23 @@ fn a_running_backup_blocks_every_prune_and_fails_if_its_lock_is_removed() {
     for _ in 0..2 {
         archiver.commit(fixture.draft(&archiver, &fixture.list_volume())).unwrap();
     }
+
     let draft = fixture.draft(&archiver, &fixture.list_volume());
     let pruned = fixture.restic(&["prune"]);
     assert!(String::from_utf8_lossy(&pruned.stderr).contains("already locked"), "{pruned:?}");
-    let (other, keep) = (fixture.open(), RetentionPolicy { last: 1, ..RetentionPolicy::default() });
-    let error = other.forget(keep, HOST).unwrap_err().to_string();
+
+    let other_client = fixture.open();
+    let policy = RetentionPolicy { last: 1, ..RetentionPolicy::default() };
+    let error = other_client.forget(policy, HOST).unwrap_err().to_string();
     assert!(error.starts_with("the repository is locked by PID"), "{error}");
 
     assert!(fixture.restic(&["unlock", "--remove-all"]).status.success());
     let error = archiver.commit(draft).unwrap_err().to_string();
     assert!(error.contains("expired or was removed"), "{error}");
-    assert_eq!(other.list().unwrap().len(), 2);
-    other.forget(keep, HOST).unwrap();
-    assert_eq!((other.list().unwrap().len(), other.store.list_locks().unwrap().len()), (1, 0));
+    assert_eq!(other_client.list().unwrap().len(), 2);
+
+    other_client.forget(policy, HOST).unwrap();
+    assert_eq!((other_client.list().unwrap().len(), other_client.store.list_locks().unwrap().len()), (1, 0));
 }
 
 #[test]
@@ -280,29 +305,34 @@ fn holes_do_not_count_towards_the_space_that_a_restore_needs() {
 
 #[test]
 fn the_volume_root_keeps_its_default_acl_and_extended_attributes() {
-    // Version 2, then tag, permissions and ID of the owner, user 1000, the group, the mask and others.
+    // An ACL is its version, 2, followed by entries of tag, permissions and ID. These entries are for the owner,
+    // user 1000, the group, the mask and others.
     let entries =
         [(0x01_u16, 7_u16, u32::MAX), (0x02, 5, 1000), (0x04, 5, u32::MAX), (0x10, 5, u32::MAX), (0x20, 0, u32::MAX)];
+
     let mut acl = 2_u32.to_le_bytes().to_vec();
     for (tag, permissions, id) in entries {
         acl.extend(tag.to_le_bytes().into_iter().chain(permissions.to_le_bytes()).chain(id.to_le_bytes()));
     }
+
     let attributes =
         [("system.posix_acl_access", acl.as_slice()), ("system.posix_acl_default", &acl), ("user.origin", b"\0\xff")];
-    let read = |path: &Path, name: &str| {
-        let mut value = vec![0_u8; 256];
-        rustix::fs::getxattr(path, name, &mut value[..]).map(|length| value[..length].to_vec())
-    };
+
     let fixture = Fixture::new();
     for (name, value) in attributes {
         rustix::fs::setxattr(fixture.path("volume"), name, value, XattrFlags::empty()).unwrap();
     }
+
     fixture.back_up(&fixture.list_volume());
     fixture.restore();
     for (name, value) in attributes {
-        assert_eq!(read(&fixture.path("restored/data"), name).unwrap(), value, "{name}");
+        assert_eq!(read_xattr(&fixture.path("restored/data"), name).unwrap(), value, "{name}");
     }
-    assert!(read(&fixture.path("restored/data/table"), "system.posix_acl_access").is_err(), "it inherited an ACL");
+
+    assert!(
+        read_xattr(&fixture.path("restored/data/table"), "system.posix_acl_access").is_err(),
+        "it inherited an ACL"
+    );
 }
 
 #[test]
@@ -314,7 +344,8 @@ fn blobs_add_up_to_the_file_and_do_not_depend_on_how_it_is_read() {
         let content = if seed == 0 { vec![1; 9 << 20] } else { random_bytes(seed, random.random_range(0..3 << 20)) };
         let lengths = [0, random.random_range(0..=content.len())].map(|split| {
             let mut file = std::io::Read::chain(&content[..split], &content[split..]);
-            let (mut joined, mut lengths) = (Vec::new(), Vec::new());
+            let mut joined = Vec::new();
+            let mut lengths = Vec::new();
             chunker.reset();
             while let Some(blob) = chunker.next_blob(&mut file).unwrap() {
                 joined.extend_from_slice(blob);

@@ -5,8 +5,8 @@ use super::*;
 use crate::store::directory::Directory;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// Above the kernel's limit, so no process has it.
-const EXITED: i32 = i32::MAX;
+/// This PID is above the kernel's limit, so no process has it.
+const EXITED_PID: i32 = i32::MAX;
 
 struct Fixture {
     _directory: TempDir,
@@ -30,12 +30,22 @@ impl Fixture {
     }
 }
 
+/// A copy of `lock` that another host wrote this many minutes earlier.
+fn remote_lock(lock: &LockFile, minutes: u32) -> LockFile {
+    LockFile {
+        hostname: "another host".to_owned(),
+        pid: EXITED_PID,
+        time: lock.time - MINUTE * minutes,
+        ..lock.clone()
+    }
+}
+
 #[test]
 fn only_shared_locks_coexist() {
     let fixture = Fixture::new();
     for first in [Mode::Shared, Mode::Exclusive] {
         for second in [Mode::Shared, Mode::Exclusive] {
-            let _held = fixture.acquire(first).unwrap();
+            let _first_lock = fixture.acquire(first).unwrap();
             assert_eq!(fixture.acquire(second).is_ok(), (first, second) == (Mode::Shared, Mode::Shared));
         }
     }
@@ -46,24 +56,23 @@ fn only_shared_locks_coexist() {
 fn a_lock_is_removed_only_if_it_is_stale() {
     let own = LockFile::new(Mode::Exclusive, Timestamp::now());
     let restic = LockFile { orca_pid_scope: None, ..own.clone() };
-    let remote = |lock: &LockFile, minutes: u32| LockFile {
-        hostname: "another host".to_owned(),
-        pid: EXITED,
-        time: own.time - MINUTE * minutes,
-        ..lock.clone()
-    };
+
     for (other, is_stale) in [
         (restic.clone(), false),
-        (LockFile { pid: EXITED, ..restic.clone() }, true),
-        (remote(&restic, 20), false),
-        (remote(&restic, 31), true),
-        (LockFile { pid: EXITED, ..own.clone() }, true),
+        (LockFile { pid: EXITED_PID, ..restic.clone() }, true),
+        (remote_lock(&restic, 20), false),
+        (remote_lock(&restic, 31), true),
+        (LockFile { pid: EXITED_PID, ..own.clone() }, true),
         (
-            LockFile { pid: EXITED, orca_pid_scope: Some("a machine with the same name".to_owned()), ..own.clone() },
+            LockFile {
+                pid: EXITED_PID,
+                orca_pid_scope: Some("a machine with the same name".to_owned()),
+                ..own.clone()
+            },
             false,
         ),
-        (remote(&own, 0), false),
-        (remote(&own, 3), true),
+        (remote_lock(&own, 0), false),
+        (remote_lock(&own, 3), true),
     ] {
         let fixture = Fixture::new();
         // restic compresses its locks.
@@ -78,9 +87,10 @@ fn a_lock_is_removed_only_if_it_is_stale() {
 fn a_late_holder_refreshes_its_lock_unless_it_has_expired() {
     let fixture = Fixture::new();
     let lock = fixture.acquire(Mode::Shared).unwrap();
-    let (first, now) = (fixture.locks(), Timestamp::now());
+    let initial_locks = fixture.locks();
+    let now = Timestamp::now();
     lock.confirm_at(now + 5 * MINUTE).unwrap();
-    assert!(fixture.locks().len() == 1 && fixture.locks() != first);
+    assert!(fixture.locks().len() == 1 && fixture.locks() != initial_locks);
     assert!(lock.confirm_at(now + 40 * MINUTE).is_err());
     assert!(lock.confirm().is_err() && fixture.locks().is_empty(), "a lost lock is not taken again");
 }
@@ -89,7 +99,8 @@ fn a_late_holder_refreshes_its_lock_unless_it_has_expired() {
 fn a_prune_that_has_lost_its_lock_changes_nothing() {
     let fixture = Fixture::new();
     let lock = fixture.acquire(Mode::Exclusive).unwrap();
-    let (guarded, pack) = (lock.guarded_store(), hash(b"pack"));
+    let guarded = lock.guarded_store();
+    let pack = hash(b"pack");
     guarded.write_bytes(FileType::Pack, &pack, false, b"pack".to_vec().into()).unwrap();
     fixture.store.remove_lock(&fixture.locks()[0]).unwrap();
     assert!(guarded.remove(FileType::Pack, &pack, false).is_err());

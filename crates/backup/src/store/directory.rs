@@ -17,25 +17,27 @@ pub struct Directory {
 }
 
 impl Directory {
-    fn path(&self, tpe: FileType, id: &Id) -> PathBuf {
-        self.root.join(store::path(tpe, id))
+    fn path(&self, file_type: FileType, id: &Id) -> PathBuf {
+        self.root.join(store::path(file_type, id))
     }
 
-    /// All files in a directory of the repository, with their sizes. Partially written files have other names.
-    fn files(directory: &Path, found: &mut Vec<(Id, u32)>) -> io::Result<()> {
+    /// Appends the files below a directory of the repository, with their sizes. Partially written files are skipped,
+    /// because their names are not IDs.
+    fn collect_files(directory: &Path, files: &mut Vec<(Id, u32)>) -> io::Result<()> {
         let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(error),
         };
+
         for entry in entries {
             let entry = entry?;
             if entry.file_type()?.is_dir() {
-                Directory::files(&entry.path(), found)?;
+                Directory::collect_files(&entry.path(), files)?;
             } else if let Some(id) = entry.file_name().to_str().and_then(|name| name.parse::<Id>().ok()) {
                 // Another process may have removed it since the listing.
                 if let Some(metadata) = if_present(entry.metadata())? {
-                    found.push((id, u32::try_from(metadata.len()).unwrap_or(u32::MAX)));
+                    files.push((id, u32::try_from(metadata.len()).unwrap_or(u32::MAX)));
                 }
             }
         }
@@ -44,19 +46,22 @@ impl Directory {
 
     fn write(path: &Path, content: &BytesList) -> io::Result<()> {
         let directory = path.parent().unwrap_or(path);
-        make(directory)?;
-        let mut half = path.as_os_str().to_owned();
-        half.push("-tmp-");
+        create_directory(directory)?;
+        let mut temporary_path = path.as_os_str().to_owned();
+        temporary_path.push("-tmp-");
+
         let written = (|| {
-            let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&half)?;
+            let mut file =
+                OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary_path)?;
             content.slice().iter().try_for_each(|bytes| file.write_all(bytes))?;
             file.sync_all()?;
-            fs::rename(&half, path)?;
+            fs::rename(&temporary_path, path)?;
             File::open(directory)?.sync_all()
         })();
+
         if written.is_err() {
             // A leftover temporary file is ignored because of its name.
-            let _ = fs::remove_file(&half);
+            let _ = fs::remove_file(&temporary_path);
         }
         written
     }
@@ -70,7 +75,7 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-fn make(directory: &Path) -> io::Result<()> {
+fn create_directory(directory: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
@@ -79,37 +84,36 @@ impl ReadBackend for Directory {
         self.root.display().to_string()
     }
 
-    fn list_with_size(&self, tpe: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        let directory = self.root.join(tpe.dirname());
-        let fault = |error| store::fault("listed", tpe.dirname(), error);
-        if tpe == FileType::Config {
+    fn list_with_size(&self, file_type: FileType) -> RusticResult<Vec<(Id, u32)>> {
+        let directory = self.root.join(file_type.dirname());
+        let list_error = |error| store::access_error("listed", file_type.dirname(), error);
+        if file_type == FileType::Config {
             return match fs::metadata(&directory) {
-                Ok(found) => Ok(vec![(Id::default(), u32::try_from(found.len()).unwrap_or(u32::MAX))]),
+                Ok(metadata) => Ok(vec![(Id::default(), u32::try_from(metadata.len()).unwrap_or(u32::MAX))]),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-                Err(error) => Err(fault(error)),
+                Err(error) => Err(list_error(error)),
             };
         }
-        let mut found = Vec::new();
-        Directory::files(&directory, &mut found).map_err(fault)?;
-        Ok(found)
+
+        let mut files = Vec::new();
+        Directory::collect_files(&directory, &mut files).map_err(list_error)?;
+        Ok(files)
     }
 
-    fn read_full(&self, tpe: FileType, id: &Id) -> RusticResult<Bytes> {
-        let read = fs::read(self.path(tpe, id));
-        read.map(Bytes::from).map_err(|error| store::fault("read", &store::path(tpe, id), error))
+    fn read_full(&self, file_type: FileType, id: &Id) -> RusticResult<Bytes> {
+        let read = fs::read(self.path(file_type, id));
+        read.map(Bytes::from).map_err(|error| store::access_error("read", &store::path(file_type, id), error))
     }
 
-    fn read_partial(&self, tpe: FileType, id: &Id, _: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
-        let read = || {
-            let mut bytes = vec![0; length as usize];
-            File::open(self.path(tpe, id))?.read_exact_at(&mut bytes, offset.into())?;
-            Ok(Bytes::from(bytes))
-        };
-        read().map_err(|error: io::Error| store::fault("read", &store::path(tpe, id), error))
+    fn read_partial(&self, file_type: FileType, id: &Id, _: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
+        let mut bytes = vec![0; length as usize];
+        let read = File::open(self.path(file_type, id)).and_then(|file| file.read_exact_at(&mut bytes, offset.into()));
+        read.map(|()| Bytes::from(bytes))
+            .map_err(|error| store::access_error("read", &store::path(file_type, id), error))
     }
 
-    fn warmup_path(&self, tpe: FileType, id: &Id) -> String {
-        self.path(tpe, id).display().to_string()
+    fn warmup_path(&self, file_type: FileType, id: &Id) -> String {
+        self.path(file_type, id).display().to_string()
     }
 }
 
@@ -118,42 +122,45 @@ impl WriteBackend for Directory {
         let directories = ["keys", "snapshots", "index", LOCKS].map(str::to_owned);
         let packs = (0..=u8::MAX).map(|first| format!("data/{first:02x}"));
         directories.into_iter().chain(packs).try_for_each(|directory| {
-            make(&self.root.join(&directory)).map_err(|error| store::fault("made", &directory, error))
+            create_directory(&self.root.join(&directory))
+                .map_err(|error| store::access_error("made", &directory, error))
         })
     }
 
-    fn write_bytes(&self, tpe: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
-        let written = Directory::write(&self.path(tpe, id), &content);
-        written.map_err(|error| store::fault("written", &store::path(tpe, id), error))
+    fn write_bytes(&self, file_type: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
+        let written = Directory::write(&self.path(file_type, id), &content);
+        written.map_err(|error| store::access_error("written", &store::path(file_type, id), error))
     }
 
-    fn remove(&self, tpe: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        let removed = if_present(fs::remove_file(self.path(tpe, id)));
-        removed.map(drop).map_err(|error| store::fault("removed", &store::path(tpe, id), error))
+    fn remove(&self, file_type: FileType, id: &Id, _: bool) -> RusticResult<()> {
+        let removed = if_present(fs::remove_file(self.path(file_type, id)));
+        removed.map(drop).map_err(|error| store::access_error("removed", &store::path(file_type, id), error))
     }
 }
 
 impl Store for Directory {
     fn list_locks(&self) -> RusticResult<Vec<(Id, u32)>> {
-        let mut found = Vec::new();
-        Directory::files(&self.root.join(LOCKS), &mut found).map_err(|error| store::fault("listed", LOCKS, error))?;
-        Ok(found)
+        let mut files = Vec::new();
+        Directory::collect_files(&self.root.join(LOCKS), &mut files)
+            .map_err(|error| store::access_error("listed", LOCKS, error))?;
+        Ok(files)
     }
 
     fn read_lock(&self, id: &Id) -> RusticResult<Option<Bytes>> {
         let path = store::lock_path(id);
         let read = if_present(fs::read(self.root.join(&path)).map(Bytes::from));
-        read.map_err(|error| store::fault("read", &path, error))
+        read.map_err(|error| store::access_error("read", &path, error))
     }
 
     fn write_lock(&self, id: &Id, content: Bytes) -> RusticResult<()> {
         let path = store::lock_path(id);
-        Directory::write(&self.root.join(&path), &content.into()).map_err(|error| store::fault("written", &path, error))
+        Directory::write(&self.root.join(&path), &content.into())
+            .map_err(|error| store::access_error("written", &path, error))
     }
 
     fn remove_lock(&self, id: &Id) -> RusticResult<()> {
         let path = store::lock_path(id);
         let removed = if_present(fs::remove_file(self.root.join(&path)));
-        removed.map(drop).map_err(|error| store::fault("removed", &path, error))
+        removed.map(drop).map_err(|error| store::access_error("removed", &path, error))
     }
 }

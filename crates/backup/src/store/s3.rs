@@ -24,20 +24,21 @@ use crate::Access;
 use crate::store::{self, LOCKS, Store};
 
 /// The validity period of a request signature, which allows for clock skew.
-const SIGNED_FOR: Duration = Duration::from_secs(15 * 60);
-/// Long enough to transfer a pack over a slow link.
-const ANSWER_MAX: Duration = Duration::from_secs(10 * 60);
+const SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
+/// This is long enough to transfer a pack over a slow link.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Larger than any repository file that Orca writes. Other tools write packs of up to 128 MiB.
 const BYTES_MAX: usize = 160 << 20;
-/// Buckets with Object Lock refuse uploads without a checksum. Unlike `x-amz-checksum-*`, every server supports this one.
-const CHECKSUM: &str = "content-md5";
+/// Buckets with Object Lock refuse uploads without a checksum. Unlike `x-amz-checksum-*`, every server supports this
+/// one.
+const CHECKSUM_HEADER: &str = "content-md5";
 /// The maximum length of a quoted server error.
-const WORDS_MAX: usize = 300;
+const ERROR_CHARS_MAX: usize = 300;
 
 pub struct S3 {
     bucket: Bucket,
     credentials: Credentials,
-    /// With a slash after it, unless it is empty.
+    /// The prefix of all keys. It ends with a slash unless it is empty.
     prefix: String,
     runtime: Handle,
     client: Client,
@@ -51,11 +52,11 @@ pub struct S3 {
 #[derive(Debug, thiserror::Error)]
 pub enum S3Error {
     #[error(transparent)]
-    Unanswered(#[from] outbound::RequestError),
-    #[error("the server responded with {status}{words}")]
-    Refused { status: StatusCode, code: String, words: String },
+    Request(#[from] outbound::RequestError),
+    #[error("the server responded with {status}{details}")]
+    Refused { status: StatusCode, code: String, details: String },
     #[error("invalid response from the server: {0}")]
-    Unclear(String),
+    InvalidResponse(String),
     #[error("`{0}` is not the address of an S3 server")]
     Address(String),
 }
@@ -68,12 +69,13 @@ impl fmt::Debug for S3 {
 
 impl S3 {
     pub fn new(access: &Access, endpoint: &str, bucket: &str, prefix: &str, runtime: Handle) -> Result<S3, S3Error> {
-        let address = || S3Error::Address(endpoint.to_owned());
-        let url = endpoint.parse().map_err(|_| address())?;
-        // Every server supports this style, including Amazon's.
+        let invalid_address = || S3Error::Address(endpoint.to_owned());
+        let url = endpoint.parse().map_err(|_| invalid_address())?;
+
+        // Every server supports path-style URLs, including Amazon's.
         let bucket = Bucket::new(url, UrlStyle::Path, bucket.to_owned(), access.region.clone());
         Ok(S3 {
-            bucket: bucket.map_err(|_| address())?,
+            bucket: bucket.map_err(|_| invalid_address())?,
             credentials: Credentials::new(access.access_key.expose(), access.secret_key.expose()),
             prefix: if prefix.is_empty() { String::new() } else { format!("{prefix}/") },
             runtime,
@@ -84,8 +86,8 @@ impl S3 {
         })
     }
 
-    fn key(&self, tpe: FileType, id: &Id) -> String {
-        format!("{}{}", self.prefix, store::path(tpe, id))
+    fn key(&self, file_type: FileType, id: &Id) -> String {
+        format!("{}{}", self.prefix, store::path(file_type, id))
     }
 
     fn lock_key(&self, id: &Id) -> String {
@@ -93,43 +95,45 @@ impl S3 {
     }
 
     /// Sends a request, and repeats it after transient errors. Each attempt is signed again.
-    fn ask(&self, request: impl Fn() -> Request<Bytes>) -> Result<Response<Bytes>, S3Error> {
-        let limits = Limits { within: ANSWER_MAX, bytes: BYTES_MAX };
-        let (mut backoff, mut first_failure) = (Backoff::default(), None);
+    fn send_with_retries(&self, request: impl Fn() -> Request<Bytes>) -> Result<Response<Bytes>, S3Error> {
+        let limits = Limits { within: REQUEST_TIMEOUT, bytes: BYTES_MAX };
+        let mut backoff = Backoff::default();
+        let mut first_failure = None;
         loop {
             let response = self.runtime.block_on(self.client.send(request(), limits));
             self.has_responded.fetch_or(response.is_ok(), Ordering::Relaxed);
-            let fault = match response.map_err(S3Error::from).and_then(judged) {
+            let error = match response.map_err(S3Error::from).and_then(check_status) {
                 Ok(response) => {
                     self.is_failing.store(false, Ordering::Relaxed);
                     return Ok(response);
                 }
-                Err(fault) => fault,
+                Err(error) => error,
             };
-            let failure = self.classify(&fault);
+
+            let failure = self.classify(&error);
             let elapsed = first_failure.get_or_insert_with(Instant::now).elapsed();
             match backoff.next_pause(failure, elapsed, rand::random()) {
                 Some(pause) if !self.is_failing.load(Ordering::Relaxed) => (self.pause)(pause),
                 Some(_) | None => {
                     self.is_failing.fetch_or(failure != Failure::Permanent, Ordering::Relaxed);
-                    return Err(fault);
+                    return Err(error);
                 }
             }
         }
     }
 
-    fn classify(&self, fault: &S3Error) -> Failure {
-        match fault {
+    fn classify(&self, error: &S3Error) -> Failure {
+        match error {
             S3Error::Refused { status, code, .. } => Failure::of_response(*status, code),
-            S3Error::Unanswered(outbound::RequestError::Untrusted { .. } | outbound::RequestError::Address(_))
-            | S3Error::Unclear(_)
+            S3Error::Request(outbound::RequestError::Untrusted { .. } | outbound::RequestError::Address(_))
+            | S3Error::InvalidResponse(_)
             | S3Error::Address(_) => Failure::Permanent,
-            S3Error::Unanswered(outbound::RequestError::Unreachable { .. })
+            S3Error::Request(outbound::RequestError::Unreachable { .. })
                 if !self.has_responded.load(Ordering::Relaxed) =>
             {
                 Failure::Unreachable
             }
-            S3Error::Unanswered(
+            S3Error::Request(
                 outbound::RequestError::Unreachable { .. }
                 | outbound::RequestError::Late { .. }
                 | outbound::RequestError::Broken { .. },
@@ -139,19 +143,21 @@ impl S3 {
 
     fn list(&self, directory: &str) -> Result<Vec<(Id, u32)>, S3Error> {
         let prefix = format!("{}{directory}/", self.prefix);
-        let (mut found, mut token) = (Vec::new(), None::<String>);
+        let mut files = Vec::new();
+        let mut token = None::<String>;
         loop {
             let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
             action.with_prefix(prefix.as_str());
             if let Some(token) = &token {
                 action.with_continuation_token(token.clone());
             }
-            let answer = self.ask(|| request(Method::GET, &action, Bytes::new()))?;
-            let page = listing::parse(&String::from_utf8_lossy(answer.body())).map_err(S3Error::Unclear)?;
-            found.extend(page.files);
+            let response = self.send_with_retries(|| request(Method::GET, &action, Bytes::new()))?;
+            let page = listing::parse(&String::from_utf8_lossy(response.body()))
+                .map_err(|error| S3Error::InvalidResponse(error.to_string()))?;
+            files.extend(page.files);
             match page.continuation_token {
-                None => return Ok(found),
-                next if next == token => return Err(S3Error::Unclear("the listing repeats a page".to_owned())),
+                None => return Ok(files),
+                next if next == token => return Err(S3Error::InvalidResponse("the listing repeats a page".to_owned())),
                 next => token = next,
             }
         }
@@ -160,31 +166,35 @@ impl S3 {
     /// The content of an object, or `None` if it does not exist.
     fn get(&self, key: &str) -> Result<Option<Bytes>, S3Error> {
         let action = self.bucket.get_object(Some(&self.credentials), key);
-        if_present(self.ask(|| request(Method::GET, &action, Bytes::new())).map(Response::into_body))
+        if_present(self.send_with_retries(|| request(Method::GET, &action, Bytes::new())).map(Response::into_body))
     }
 
     fn put(&self, key: &str, body: &Bytes) -> Result<(), S3Error> {
         let checksum = BASE64_STANDARD.encode(Md5::digest(body));
         let mut action = self.bucket.put_object(Some(&self.credentials), key);
-        action.headers_mut().insert(CHECKSUM, checksum.clone());
-        let written = self.ask(|| {
+        action.headers_mut().insert(CHECKSUM_HEADER, checksum.clone());
+
+        let written = self.send_with_retries(|| {
             let mut request = request(Method::PUT, &action, body.clone());
-            request.headers_mut().insert(CHECKSUM, HeaderValue::from_str(&checksum).expect("Base64 is a valid value"));
+            request
+                .headers_mut()
+                .insert(CHECKSUM_HEADER, HeaderValue::from_str(&checksum).expect("Base64 is a valid value"));
             request
         });
+
         written.map(drop)
     }
 
     /// Some servers respond with 404 if the object does not exist, as after an attempt whose response was lost.
     fn delete(&self, key: &str) -> Result<(), S3Error> {
         let action = self.bucket.delete_object(Some(&self.credentials), key);
-        if_present(self.ask(|| request(Method::DELETE, &action, Bytes::new()))).map(drop)
+        if_present(self.send_with_retries(|| request(Method::DELETE, &action, Bytes::new()))).map(drop)
     }
 
-    fn read(&self, tpe: FileType, id: &Id, range: Option<(u32, u32)>) -> Result<Bytes, S3Error> {
-        let key = self.key(tpe, id);
+    fn read(&self, file_type: FileType, id: &Id, range: Option<(u32, u32)>) -> Result<Bytes, S3Error> {
+        let key = self.key(file_type, id);
         let action = self.bucket.get_object(Some(&self.credentials), &key);
-        let answer = self.ask(|| {
+        let response = self.send_with_retries(|| {
             let mut request = request(Method::GET, &action, Bytes::new());
             if let Some((offset, length)) = range {
                 let last = u64::from(offset) + u64::from(length).saturating_sub(1);
@@ -193,10 +203,11 @@ impl S3 {
             }
             request
         })?;
-        let bytes = answer.into_body();
+
+        let bytes = response.into_body();
         match range {
             Some((_, length)) if bytes.len() != length as usize => {
-                Err(S3Error::Unclear(format!("received {} bytes instead of {length}", bytes.len())))
+                Err(S3Error::InvalidResponse(format!("received {} bytes instead of {length}", bytes.len())))
             }
             _ => Ok(bytes),
         }
@@ -204,7 +215,7 @@ impl S3 {
 }
 
 fn request<'a>(method: Method, action: &impl S3Action<'a>, body: Bytes) -> Request<Bytes> {
-    let uri = action.sign(SIGNED_FOR);
+    let uri = action.sign(SIGNATURE_VALIDITY);
     Request::builder().method(method).uri(uri.as_str()).body(body).expect("a URL is a URI")
 }
 
@@ -212,23 +223,29 @@ fn if_present<T>(result: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(S3Error::Refused { status: StatusCode::NOT_FOUND, code, .. }) if code != "NoSuchBucket" => Ok(None),
-        Err(fault) => Err(fault),
+        Err(error) => Err(error),
     }
 }
 
-fn judged(answer: Response<Bytes>) -> Result<Response<Bytes>, S3Error> {
-    let status = answer.status();
+/// Converts a response with an error status into an error.
+fn check_status(response: Response<Bytes>) -> Result<Response<Bytes>, S3Error> {
+    let status = response.status();
     if status.is_success() {
-        return Ok(answer);
+        return Ok(response);
     }
-    // `<Code>AccessDenied</Code><Message>…</Message>`
-    let text = String::from_utf8_lossy(answer.body());
-    let part = |name: &str| {
-        let from = text.split_once(&format!("<{name}>"))?.1;
-        Some(from.split_once('<')?.0.chars().take(WORDS_MAX).collect::<String>())
-    };
-    let words = [part("Code"), part("Message")].into_iter().flatten().fold(String::new(), |all, one| all + ": " + &one);
-    Err(S3Error::Refused { status, code: part("Code").unwrap_or_default(), words })
+    // The body of an error contains `<Code>AccessDenied</Code><Message>…</Message>`
+    let text = String::from_utf8_lossy(response.body());
+    let code = element_text(&text, "Code");
+    let message = element_text(&text, "Message");
+    let details = code.iter().chain(&message).fold(String::new(), |joined, part| joined + ": " + part);
+    Err(S3Error::Refused { status, code: code.unwrap_or_default(), details })
+}
+
+/// The text of the first XML element with this name, truncated for use in an error message.
+fn element_text(xml: &str, name: &str) -> Option<String> {
+    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
+    let (text, _) = rest.split_once('<')?;
+    Some(text.chars().take(ERROR_CHARS_MAX).collect())
 }
 
 impl ReadBackend for S3 {
@@ -236,58 +253,62 @@ impl ReadBackend for S3 {
         format!("s3:{}{}", self.bucket.base_url(), self.prefix)
     }
 
-    fn list_with_size(&self, tpe: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        let fault = |error| store::fault("listed", tpe.dirname(), error);
-        if tpe == FileType::Config {
-            let config = self.get(&self.key(tpe, &Id::default())).map_err(fault)?;
+    fn list_with_size(&self, file_type: FileType) -> RusticResult<Vec<(Id, u32)>> {
+        let list_error = |error| store::access_error("listed", file_type.dirname(), error);
+        if file_type == FileType::Config {
+            let config = self.get(&self.key(file_type, &Id::default())).map_err(list_error)?;
             let size = config.map(|config| u32::try_from(config.len()).unwrap_or(u32::MAX));
             return Ok(size.map(|size| (Id::default(), size)).into_iter().collect());
         }
-        self.list(tpe.dirname()).map_err(fault)
+        self.list(file_type.dirname()).map_err(list_error)
     }
 
-    fn read_full(&self, tpe: FileType, id: &Id) -> RusticResult<Bytes> {
-        self.read(tpe, id, None).map_err(|error| store::fault("read", &store::path(tpe, id), error))
+    fn read_full(&self, file_type: FileType, id: &Id) -> RusticResult<Bytes> {
+        self.read(file_type, id, None).map_err(|error| store::access_error("read", &store::path(file_type, id), error))
     }
 
-    fn read_partial(&self, tpe: FileType, id: &Id, _: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
-        self.read(tpe, id, Some((offset, length))).map_err(|error| store::fault("read", &store::path(tpe, id), error))
+    fn read_partial(&self, file_type: FileType, id: &Id, _: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
+        self.read(file_type, id, Some((offset, length)))
+            .map_err(|error| store::access_error("read", &store::path(file_type, id), error))
     }
 
-    fn warmup_path(&self, tpe: FileType, id: &Id) -> String {
-        self.key(tpe, id)
+    fn warmup_path(&self, file_type: FileType, id: &Id) -> String {
+        self.key(file_type, id)
     }
 }
 
 impl WriteBackend for S3 {
-    fn write_bytes(&self, tpe: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
+    fn write_bytes(&self, file_type: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
         let body = match content.into_vec() {
-            mut one if one.len() == 1 => one.remove(0),
-            several => several.concat().into(),
+            mut single if single.len() == 1 => single.remove(0),
+            parts => parts.concat().into(),
         };
-        self.put(&self.key(tpe, id), &body).map_err(|error| store::fault("written", &store::path(tpe, id), error))
+        self.put(&self.key(file_type, id), &body)
+            .map_err(|error| store::access_error("written", &store::path(file_type, id), error))
     }
 
-    fn remove(&self, tpe: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        self.delete(&self.key(tpe, id)).map_err(|error| store::fault("removed", &store::path(tpe, id), error))
+    fn remove(&self, file_type: FileType, id: &Id, _: bool) -> RusticResult<()> {
+        self.delete(&self.key(file_type, id))
+            .map_err(|error| store::access_error("removed", &store::path(file_type, id), error))
     }
 }
 
 impl Store for S3 {
     fn list_locks(&self) -> RusticResult<Vec<(Id, u32)>> {
-        self.list(LOCKS).map_err(|error| store::fault("listed", LOCKS, error))
+        self.list(LOCKS).map_err(|error| store::access_error("listed", LOCKS, error))
     }
 
     fn read_lock(&self, id: &Id) -> RusticResult<Option<Bytes>> {
-        self.get(&self.lock_key(id)).map_err(|error| store::fault("read", &store::lock_path(id), error))
+        self.get(&self.lock_key(id)).map_err(|error| store::access_error("read", &store::lock_path(id), error))
     }
 
     fn write_lock(&self, id: &Id, content: Bytes) -> RusticResult<()> {
-        self.put(&self.lock_key(id), &content).map_err(|error| store::fault("written", &store::lock_path(id), error))
+        self.put(&self.lock_key(id), &content)
+            .map_err(|error| store::access_error("written", &store::lock_path(id), error))
     }
 
     fn remove_lock(&self, id: &Id) -> RusticResult<()> {
-        self.delete(&self.lock_key(id)).map_err(|error| store::fault("removed", &store::lock_path(id), error))
+        self.delete(&self.lock_key(id)).map_err(|error| store::access_error("removed", &store::lock_path(id), error))
     }
 }
 

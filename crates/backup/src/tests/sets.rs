@@ -8,13 +8,14 @@ use orca_model::backup::{CopyConsistency, Lineage, Snapshot};
 use orca_model::spec::backup::RetentionPolicy;
 use orca_model::volume::VolumeId;
 
-use super::{HOST, PAUSE, World, Writing, tree};
+use super::{Fixture, HOST, PAUSE, ScriptedWriters, describe_tree};
 use crate::create::{Creation, Member};
-use crate::worker::attempt;
+use crate::repository::BackupError;
+use crate::worker::{JobError, run_job};
 use crate::{Job, Outcome, Task};
 
-impl World {
-    /// The usual volume and `shop/wal`, after a `before` command.
+impl Fixture {
+    /// A request for the fixture's volume and `shop/wal`, labelled as prepared by a `before` command.
     fn two_volumes(&self) -> Creation {
         let mut creation = Creation { copied: CopyConsistency::Prepared, pause: PAUSE, ..self.creation(HOST, &[]) };
         let volume = "shop/wal".parse().unwrap();
@@ -22,8 +23,8 @@ impl World {
         creation
     }
 
-    fn create_set(&self, creation: Creation, mut writers: Writing<'_>) -> Result<Vec<Snapshot>, String> {
-        match attempt(Job { access: self.access.clone(), task: Task::Create(creation) }, &mut writers)? {
+    fn create_set(&self, creation: Creation, mut writers: ScriptedWriters<'_>) -> Result<Vec<Snapshot>, JobError> {
+        match run_job(Job { access: self.access.clone(), task: Task::Create(creation) }, &mut writers)? {
             Outcome::Made(snapshots) => Ok(snapshots),
             other => panic!("{other:?}"),
         }
@@ -32,73 +33,81 @@ impl World {
 
 #[test]
 fn all_volumes_have_the_content_of_the_pause_that_succeeded() {
-    let world = World::in_directory();
-    fs::create_dir(world.path("wal")).unwrap();
+    let fixture = Fixture::in_directory();
+    fs::create_dir(fixture.path("wal")).unwrap();
     for name in ["patched", "shrunk", "grown", "holed"] {
-        fs::write(world.path("wal").join(name), vec![1; 400_000]).unwrap();
+        fs::write(fixture.path("wal").join(name), vec![1; 400_000]).unwrap();
     }
-    let open = |name: &str| fs::File::options().write(true).open(world.path(name)).unwrap();
-    let (pauses, mut then) = (Cell::new(0_u8), Vec::new());
+
+    let open = |name: &str| fs::File::options().write(true).open(fixture.path(name)).unwrap();
+    let pauses = Cell::new(0_u8);
+    let mut expected_trees = Vec::new();
+
     // Every file differs from its copy from before the pause.
-    let before = || {
+    let before_pause = || {
         pauses.set(pauses.get() + 1);
         let round = pauses.get();
         open("volume/data").write_all_at(&[round; 10], 2_000_000).unwrap();
         open("wal/patched").write_all_at(&[round + 1], 399_999).unwrap();
         open("wal/shrunk").set_len(1_000 / u64::from(round)).unwrap();
-        fs::write(world.path("wal/grown"), vec![round; 1_500_000 * usize::from(round)]).unwrap();
+        fs::write(fixture.path("wal/grown"), vec![round; 1_500_000 * usize::from(round)]).unwrap();
         open("wal/holed").set_len(0).unwrap();
         open("wal/holed").write_all_at(&[round], 300_000).unwrap();
-        then = vec![tree(&world.path("volume")), tree(&world.path("wal"))];
+        expected_trees = vec![describe_tree(&fixture.path("volume")), describe_tree(&fixture.path("wal"))];
     };
-    let after = || {
-        open("wal/patched").write_all_at(b"later", 0).unwrap();
-        if pauses.get() == 1 { Err("a container was started".to_owned()) } else { Ok(()) }
-    };
-    let writers = Writing { before: Some(Box::new(before)), after: Some(Box::new(after)) };
-    let made = world.create_set(world.two_volumes(), writers).unwrap();
 
-    assert_eq!((pauses.get(), made.len(), made[0].at), (2, 2, made[1].at));
-    for ((snapshot, then), name) in made.into_iter().zip(then).zip(["my-data", "wal"]) {
+    let on_resume = || {
+        open("wal/patched").write_all_at(b"later", 0).unwrap();
+        if pauses.get() == 1 { Err(BackupError::Volume("a container was started".to_owned())) } else { Ok(()) }
+    };
+    let writers = ScriptedWriters { before_pause: Some(Box::new(before_pause)), on_resume: Some(Box::new(on_resume)) };
+    let snapshots = fixture.create_set(fixture.two_volumes(), writers).unwrap();
+
+    assert_eq!((pauses.get(), snapshots.len(), snapshots[0].at), (2, 2, snapshots[1].at));
+    for ((snapshot, expected_tree), name) in snapshots.into_iter().zip(expected_trees).zip(["my-data", "wal"]) {
         assert_eq!((snapshot.copied, snapshot.why), (CopyConsistency::Frozen, None));
-        let into = world.path(&format!("restored-{name}"));
-        let (volume, host) = (snapshot.volume, HOST.to_owned());
-        world.job(Task::Restore { volume, snapshot: Some(snapshot.id), host, into: into.clone() }).unwrap();
-        assert_eq!(tree(&into.join(name)), then);
+        let into = fixture.path(&format!("restored-{name}"));
+        let volume = snapshot.volume;
+        let host = HOST.to_owned();
+        fixture.job(Task::Restore { volume, snapshot: Some(snapshot.id), host, into: into.clone() }).unwrap();
+        assert_eq!(describe_tree(&into.join(name)), expected_tree);
     }
 }
 
 #[test]
 fn a_set_with_an_unreadable_volume_stores_no_snapshot() {
-    let world = World::in_directory();
+    let fixture = Fixture::in_directory();
     for pause in [PAUSE, std::time::Duration::ZERO] {
-        let failed = world.create_set(Creation { pause, ..world.two_volumes() }, Writing::default()).unwrap_err();
-        assert!(failed.contains("wal"), "{failed}");
-        assert_eq!(fs::read_dir(world.files.join("snapshots")).unwrap().count(), 0);
+        let error = fixture
+            .create_set(Creation { pause, ..fixture.two_volumes() }, ScriptedWriters::default())
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("wal"), "{error}");
+        assert_eq!(fs::read_dir(fixture.repository_root.join("snapshots")).unwrap().count(), 0);
     }
 }
 
 #[test]
 fn a_volume_is_at_rest_only_if_no_container_appeared_during_the_backup() {
-    let world = World::in_directory();
-    let at_rest = || Creation { copied: CopyConsistency::AtRest, pause: PAUSE, ..world.creation(HOST, &[]) };
-    world.create_set(at_rest(), Writing::default()).unwrap();
-    world.create_set(at_rest(), Writing { before: Some(Box::new(|| {})), after: None }).unwrap();
+    let fixture = Fixture::in_directory();
+    let at_rest = Creation { copied: CopyConsistency::AtRest, pause: PAUSE, ..fixture.creation(HOST, &[]) };
+    fixture.create_set(at_rest.clone(), ScriptedWriters::default()).unwrap();
+    fixture.create_set(at_rest, ScriptedWriters { before_pause: Some(Box::new(|| {})), on_resume: None }).unwrap();
     assert_eq!(
-        Vec::from_iter(world.list().iter().map(|one| one.copied)),
+        Vec::from_iter(fixture.list().iter().map(|snapshot| snapshot.copied)),
         [CopyConsistency::AtRest, CopyConsistency::Frozen]
     );
 }
 
 #[test]
 fn retention_keeps_the_last_backup_of_a_replaced_volume() {
-    let world = World::in_directory();
+    let fixture = Fixture::in_directory();
     let create = |id: Option<u64>| {
-        let mut creation = Creation { copied: CopyConsistency::AtRest, ..world.creation(HOST, &[]) };
+        let mut creation = Creation { copied: CopyConsistency::AtRest, ..fixture.creation(HOST, &[]) };
         creation.volumes[0].lineage = id.map(|id| Lineage { id: VolumeId(id), generation: 1 });
-        world.create_set(creation, Writing::default()).unwrap().remove(0)
+        fixture.create_set(creation, ScriptedWriters::default()).unwrap().remove(0)
     };
     let [untagged, _, lost, current] = [None, Some(7), Some(7), Some(9)].map(create);
-    world.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }).unwrap();
-    assert_eq!(world.list(), [untagged, lost, current]);
+    fixture.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }).unwrap();
+    assert_eq!(fixture.list(), [untagged, lost, current]);
 }

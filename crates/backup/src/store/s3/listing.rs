@@ -1,6 +1,6 @@
 //! Parses a response to `ListObjectsV2`. Elements are matched by their local names, because servers use different XML
-//! namespaces. Anything but a whole listing is an error: a file that is overlooked could be a lock, or a snapshot whose data a
-//! prune would then delete.
+//! namespaces. Anything but a whole listing is an error: a file that is overlooked could be a lock, or a snapshot whose
+//! data a prune would then delete.
 
 use rustic_core::Id;
 use xmlparser::{ElementEnd, Token, Tokenizer};
@@ -16,23 +16,44 @@ pub struct Page {
     pub continuation_token: Option<String>,
 }
 
-pub fn parse(xml: &str) -> Result<Page, String> {
+#[derive(Debug, thiserror::Error)]
+pub enum ListingError {
+    #[error("{0}")]
+    Xml(xmlparser::Error),
+    #[error("it is not a `{ROOT}`")]
+    WrongRoot,
+    #[error("it has an invalid entity")]
+    InvalidEntity,
+    #[error("its tags do not match")]
+    MismatchedTags,
+    #[error("an object has no key or no size")]
+    IncompleteObject,
+    #[error("it is truncated and has no continuation token")]
+    MissingToken,
+    #[error("it is incomplete")]
+    Incomplete,
+}
+
+pub fn parse(xml: &str) -> Result<Page, ListingError> {
     let mut page = Page::default();
-    let (mut path, mut text) = (Vec::new(), String::new());
-    let (mut key, mut size, mut is_truncated) = (None, None, None);
+    let mut path = Vec::new();
+    let mut text = String::new();
+    let mut key = None;
+    let mut size = None;
+    let mut is_truncated = None;
     for token in Tokenizer::from(xml) {
-        match token.map_err(|error| error.to_string())? {
+        match token.map_err(ListingError::Xml)? {
             Token::ElementStart { local, .. } => {
                 if path.is_empty() && local.as_str() != ROOT {
-                    return Err(format!("it is not a `{ROOT}`"));
+                    return Err(ListingError::WrongRoot);
                 }
                 path.push(local.as_str());
                 text.clear();
             }
-            Token::Text { text: part } => text.push_str(&unescape(part.as_str()).ok_or("it has an invalid entity")?),
+            Token::Text { text: part } => text.push_str(&unescape(part.as_str()).ok_or(ListingError::InvalidEntity)?),
             Token::Cdata { text: part, .. } => text.push_str(part.as_str()),
             Token::ElementEnd { end: ElementEnd::Close(_, local), .. } if path.last() != Some(&local.as_str()) => {
-                return Err("its tags do not match".to_owned());
+                return Err(ListingError::MismatchedTags);
             }
             Token::ElementEnd { end: ElementEnd::Close(..) | ElementEnd::Empty, .. } => {
                 let value = text.trim();
@@ -40,7 +61,7 @@ pub fn parse(xml: &str) -> Result<Page, String> {
                     [_, "Contents", "Key"] => key = Some(file_id(value)),
                     [_, "Contents", "Size"] => size = value.parse::<u64>().ok(),
                     [_, "Contents"] => {
-                        let (id, size) = key.take().zip(size.take()).ok_or("an object has no key or no size")?;
+                        let (id, size) = key.take().zip(size.take()).ok_or(ListingError::IncompleteObject)?;
                         page.files.extend(id.map(|id| (id, u32::try_from(size).unwrap_or(u32::MAX))));
                     }
                     [_, "IsTruncated"] => is_truncated = Some(value.eq_ignore_ascii_case("true") || value == "1"),
@@ -49,19 +70,21 @@ pub fn parse(xml: &str) -> Result<Page, String> {
                     }
                     [_] => {
                         return match (is_truncated, &page.continuation_token) {
-                            (Some(true), None) => Err("it is truncated and has no continuation token".to_owned()),
+                            (Some(true), None) => Err(ListingError::MissingToken),
                             (Some(false), _) => Ok(Page { continuation_token: None, ..page }),
                             (Some(true) | None, _) => Ok(page),
                         };
                     }
                     _ => {}
                 }
+
                 path.pop();
             }
             _ => {}
         }
     }
-    Err("it is incomplete".to_owned())
+
+    Err(ListingError::Incomplete)
 }
 
 /// The ID in the last segment of a key. Some servers percent-encode the slashes.
@@ -72,10 +95,10 @@ fn file_id(key: &str) -> Option<Id> {
 
 fn unescape(text: &str) -> Option<String> {
     let mut parts = text.split('&');
-    let mut plain = parts.next()?.to_owned();
+    let mut unescaped = parts.next()?.to_owned();
     for part in parts {
         let (entity, rest) = part.split_once(';')?;
-        plain.push(match entity {
+        unescaped.push(match entity {
             "amp" => '&',
             "lt" => '<',
             "gt" => '>',
@@ -86,7 +109,8 @@ fn unescape(text: &str) -> Option<String> {
                 None => entity.strip_prefix('#')?.parse().ok()?,
             })?,
         });
-        plain.push_str(rest);
+        unescaped.push_str(rest);
     }
-    Some(plain)
+
+    Some(unescaped)
 }

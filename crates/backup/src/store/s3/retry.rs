@@ -54,17 +54,19 @@ impl Failure {
 }
 
 impl Backoff {
-    /// The pause before the next attempt, or `None` to give up. `elapsed` counts from the first failure. `jitter`, between 0
-    /// and 1, keeps throttled clients from returning together.
+    /// The pause before the next attempt, or `None` to give up. `elapsed` counts from the first failure. `jitter`,
+    /// between 0 and 1, keeps throttled clients from returning together.
     pub fn next_pause(&mut self, failure: Failure, elapsed: Duration, jitter: f64) -> Option<Duration> {
         let limit = match failure {
             Failure::Transient => TRANSIENT_MAX,
             Failure::Unreachable => UNREACHABLE_MAX,
             Failure::Permanent => return None,
         };
+
         if elapsed.max(self.paused) >= limit {
             return None;
         }
+
         let longest = PAUSE_FIRST.saturating_mul(2_u32.saturating_pow(self.attempts)).min(PAUSE_MAX);
         let pause = longest.mul_f64(0.5 + jitter / 2.0);
         self.attempts += 1;

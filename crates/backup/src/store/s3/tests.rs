@@ -26,7 +26,7 @@ struct Mock {
 fn mock(responses: Vec<(u16, String)>) -> Mock {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let (record, requests) = mpsc::channel();
+    let (request_sender, requests) = mpsc::channel();
     std::thread::spawn(move || {
         for (status, body) in responses {
             let mut socket = BufReader::new(listener.accept().unwrap().0);
@@ -34,22 +34,24 @@ fn mock(responses: Vec<(u16, String)>) -> Mock {
             while socket.read_line(&mut head).unwrap() > 2 {}
             let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
             socket.read_exact(&mut vec![0; length.map_or(0, |length| length.parse().unwrap())]).unwrap();
-            record.send(head).unwrap();
+            request_sender.send(head).unwrap();
             if status != DISCONNECT {
                 let head = format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}", body.len());
                 socket.get_mut().write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
             }
         }
     });
-    let secret = || Secret::from("secret".to_owned());
+
+    let secret = Secret::from("secret".to_owned());
     let access = Access {
         repository: format!("s3:{endpoint}/bucket").parse().unwrap(),
-        password: secret(),
+        password: secret.clone(),
         region: "us-east-1".to_owned(),
-        access_key: secret(),
-        secret_key: secret(),
+        access_key: secret.clone(),
+        secret_key: secret,
         expected: false,
     };
+
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let client = S3::new(&access, &endpoint, "bucket", "", runtime.handle().clone()).unwrap();
     Mock { client: S3 { pause: |_| {}, ..client }, requests, _runtime: runtime }
@@ -85,12 +87,12 @@ fn an_upload_outlasts_transient_errors_and_has_a_signed_checksum() {
 }
 
 #[test]
-fn a_permanent_error_is_not_retried_and_a_lasting_one_is_reported() {
+fn a_permanent_error_is_not_retried_and_a_transient_one_is_reported_after_the_last_retry() {
     let denied = mock(vec![error(403, "AccessDenied"); 2]);
-    assert!(store::brief(&denied.client.list_locks().unwrap_err()).contains("AccessDenied"));
+    assert!(store::short_message(&denied.client.list_locks().unwrap_err()).contains("AccessDenied"));
     assert_eq!(denied.requests.try_iter().count(), 1);
     let throttled = mock(vec![error(503, "SlowDown"); 40]);
-    assert!(store::brief(&throttled.client.list_locks().unwrap_err()).contains("SlowDown"));
+    assert!(store::short_message(&throttled.client.list_locks().unwrap_err()).contains("SlowDown"));
     assert!(throttled.requests.try_iter().count() > 10);
     assert!(throttled.client.remove_lock(&Id::default()).is_err());
     assert_eq!(throttled.requests.try_iter().count(), 1, "cleaning up does not wait again");
@@ -116,6 +118,7 @@ fn listings_are_read_in_any_namespace_and_across_pages() {
     ]);
     assert_eq!(mock.client.list_locks().unwrap(), files);
     assert!(mock.requests.try_iter().nth(1).unwrap().contains("continuation-token=a%26b"));
+
     let prefixed = format!(
         "<s:ListBucketResult xmlns:s='x'><s:Contents><s:Key>locks%2F{:?}</s:Key><s:Size>1</s:Size></s:Contents></s:ListBucketResult>",
         files[0].0
@@ -124,10 +127,11 @@ fn listings_are_read_in_any_namespace_and_across_pages() {
 }
 
 #[test]
-fn a_partial_or_foreign_document_is_never_taken_for_a_listing() {
+fn a_partial_or_unrelated_document_is_never_accepted_as_a_listing() {
     for xml in ["", "<html/>", "<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>"] {
         assert!(listing::parse(xml).is_err(), "{xml}");
     }
+
     for seed in 0..200 {
         let mut random = StdRng::seed_from_u64(seed);
         let count = random.random_range(0..5);
@@ -135,10 +139,10 @@ fn a_partial_or_foreign_document_is_never_taken_for_a_listing() {
         let xml = page("", &files, None);
         assert_eq!(listing::parse(&xml).unwrap().files, files, "seed {seed}");
         assert!(listing::parse(&xml[..random.random_range(0..xml.len())]).is_err(), "seed {seed}");
-        let mut damaged = xml.into_bytes();
-        let at = random.random_range(0..damaged.len());
-        damaged[at] = random.random();
-        let parsed = listing::parse(&String::from_utf8_lossy(&damaged));
+        let mut corrupted = xml.into_bytes();
+        let position = random.random_range(0..corrupted.len());
+        corrupted[position] = random.random();
+        let parsed = listing::parse(&String::from_utf8_lossy(&corrupted));
         assert!(parsed.ok().is_none_or(|page| page.files.len() <= count), "seed {seed}");
     }
 }
