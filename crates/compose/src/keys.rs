@@ -7,44 +7,49 @@ pub use orca_config::compose_keys::{Key, KeySupport, Section};
 
 /// The tables of docs/compose.md.
 pub fn document() -> String {
-    let mut out = String::new();
-    let mut before = "";
+    let mut markdown = String::new();
+    let mut previous_title = "";
     for section in Section::ALL {
         let (title, prefix) = title(section);
-        if title != before {
+        if title != previous_title {
             let header = "| Compose key | Support | Orca key | Notes |\n|---|---|---|---|\n";
-            let _ = write!(out, "{}### {title}\n\n{header}", if before.is_empty() { "" } else { "\n" });
-            before = title;
+            let _ = write!(markdown, "{}### {title}\n\n{header}", if previous_title.is_empty() { "" } else { "\n" });
+            previous_title = title;
         }
+
         // Keys with identical entries share a row.
         let mut rows: Vec<(Key, Vec<String>)> = Vec::new();
         for key in section.keys() {
-            let shown = match prefix.split_once(" and ") {
+            let name = match prefix.split_once(" and ") {
                 Some((first, second)) => format!("`{first}{0}`, `{second}{0}`", key.name),
                 None => format!("`{prefix}{}`", key.name),
             };
-            let is_same = |(row, _): &&mut (Key, Vec<String>)| {
-                !key.remark.is_empty() && (row.fate, row.ours, row.remark) == (key.fate, key.ours, key.remark)
-            };
-            match rows.iter_mut().find(is_same) {
-                Some((_, names)) => names.push(shown),
-                None => rows.push((*key, vec![shown])),
+
+            match rows.iter_mut().find(|(row, _)| can_share_row(row, key)) {
+                Some((_, names)) => names.push(name),
+                None => rows.push((*key, vec![name])),
             }
         }
-        for (Key { fate, ours, remark, .. }, names) in rows {
-            let verdict = match fate {
+
+        for (Key { fate, ours: orca_key, remark, .. }, names) in rows {
+            let support_label = match fate {
                 KeySupport::Same => "same",
                 KeySupport::Renamed => "renamed",
                 KeySupport::Differs => "differs",
                 KeySupport::Needless => "not needed",
                 KeySupport::Absent => "unsupported",
             };
-            let ours = if ours.is_empty() { "–".to_owned() } else { format!("`{ours}`") };
+            let orca_key = if orca_key.is_empty() { "–".to_owned() } else { format!("`{orca_key}`") };
             let remark = remark.replace('|', "\\|");
-            let _ = writeln!(out, "| {} | {verdict} | {ours} | {remark} |", names.join(", "));
+            let _ = writeln!(markdown, "| {} | {support_label} | {orca_key} | {remark} |", names.join(", "));
         }
     }
-    out
+
+    markdown
+}
+
+fn can_share_row(row: &Key, key: &Key) -> bool {
+    !key.remark.is_empty() && (row.fate, row.ours, row.remark) == (key.fate, key.ours, key.remark)
 }
 
 /// The heading of a section in docs/compose.md, and the prefix of its keys.

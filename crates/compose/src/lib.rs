@@ -35,7 +35,7 @@ pub use self::reader::Weight;
 /// The file type of a project path, which determines how it is mounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathKind {
-    /// Text that is short enough to be a part of the deploy.
+    /// A text file that is short enough to be included in the deploy request.
     File,
     /// Like `File`, and executable.
     Program,
@@ -54,7 +54,7 @@ pub trait Files {
     fn list(&self, path: &str) -> Option<Vec<String>>;
     /// A short digest of a directory's content, or `None` if it is too large to be uploaded after every change.
     fn fingerprint(&self, path: &str) -> Option<String>;
-    /// Also expands `~`.
+    /// Converts a path to an absolute one, and expands `~`.
     fn absolute(&self, path: &str) -> String;
     /// The unmodified name of the project's directory, if it is known.
     fn directory_name(&self) -> Option<String> {
@@ -66,7 +66,7 @@ pub trait Files {
 
 #[derive(Debug, Clone, Default)]
 pub struct Request {
-    /// The Compose files; the later ones win.
+    /// The Compose files; later ones take precedence.
     pub sources: Vec<SourceFile>,
     /// Services of other profiles are left out.
     pub profiles: Vec<String>,
@@ -95,7 +95,7 @@ pub struct Imported {
 /// Where Compose keeps the content of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SeedSource {
-    /// An absolute path. It is data unless containers only read it.
+    /// A directory with an absolute path. `is_data` is false if containers only read it.
     Directory { path: String, is_data: bool },
     /// A Docker volume, which need not exist. An empty `subpath` means all of it.
     Docker { name: String, subpath: String },
@@ -105,10 +105,10 @@ pub enum SeedSource {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Note {
     pub weight: Weight,
-    /// As a path: `services.web.ports`.
+    /// The path of the Compose key, such as `services.web.ports`.
     pub key: String,
     pub file: String,
-    /// One-based.
+    /// The line number, starting at 1.
     pub line: usize,
     pub text: String,
 }
@@ -129,13 +129,17 @@ pub fn import(request: Request, files: &dyn Files) -> Result<Imported, Vec<Probl
 
 /// The Compose files that `COMPOSE_FILE` lists, in the environment or in the directory's `.env`.
 pub fn listed_files(files: &dyn Files) -> Vec<String> {
-    let outer = |name: &str| files.variable(name);
-    // The import reports an invalid `.env`.
-    let pairs = files.read(".env").ok().and_then(|source| variables::assignments(&source.text, &outer).ok());
-    let known: BTreeMap<String, String> = pairs.into_iter().flatten().collect();
-    let get = |name: &str| outer(name).or_else(|| known.get(name).cloned()).filter(|value| !value.is_empty());
-    let separator = get("COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
-    let listed = get("COMPOSE_FILE").unwrap_or_default();
+    // An invalid `.env` is ignored here, because the import reports it.
+    let pairs = files
+        .read(".env")
+        .ok()
+        .and_then(|source| variables::assignments(&source.text, &|name| files.variable(name)).ok());
+    let dotenv: BTreeMap<String, String> = pairs.into_iter().flatten().collect();
+    let lookup =
+        |name: &str| files.variable(name).or_else(|| dotenv.get(name).cloned()).filter(|value| !value.is_empty());
+    let separator = lookup("COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
+    let listed = lookup("COMPOSE_FILE").unwrap_or_default();
+
     listed.split(&separator).filter(|path| !path.is_empty()).map(str::to_owned).collect()
 }
 

@@ -6,49 +6,55 @@ use std::collections::BTreeMap;
 use orca_config::toml::{Kind, SourceFile};
 use orca_model::spec::check::SERVICES_MAX;
 
-use crate::merge::{merge, normalise, without_resets};
+use crate::merge::{merge, normalize_service, remove_resets};
 use crate::problem::{ImportError, LoadedFile, SourceSpan, printable};
 use crate::variables::{Variables, assignments};
-use crate::yaml::{self, Entry, Node, Text, Value};
+use crate::yaml::{self, Entry, Node, Value};
 use crate::{Files, PathKind, plain};
 
 /// The limit on a project's files and on the length of an `extends` chain, which may be cyclic.
 const FILES_MAX: usize = 64;
-const EXTENSIONS_MAX: usize = 16;
+const EXTENDS_DEPTH_MAX: usize = 16;
 
 pub struct Loader<'a> {
     pub files: &'a dyn Files,
-    pub read: Vec<LoadedFile>,
+    pub loaded_files: Vec<LoadedFile>,
     pub variables: Variables<'a>,
-    /// Files that others refer to, as they were read.
-    others: BTreeMap<String, Node>,
+    /// The parsed files that `extends` refers to, by path.
+    extended_files: BTreeMap<String, Node>,
     /// The size of all services after `extends`.
     extended_bytes: usize,
 }
 
 impl<'a> Loader<'a> {
-    pub fn new(files: &'a dyn Files, outer: &'a dyn Fn(&str) -> Option<String>) -> Loader<'a> {
-        Loader { files, read: Vec::new(), variables: Variables::new(outer), others: BTreeMap::new(), extended_bytes: 0 }
+    pub fn new(files: &'a dyn Files, shell: &'a dyn Fn(&str) -> Option<String>) -> Loader<'a> {
+        Loader {
+            files,
+            loaded_files: Vec::new(),
+            variables: Variables::new(shell),
+            extended_files: BTreeMap::new(),
+            extended_bytes: 0,
+        }
     }
 
     /// Merges these files into one project. Later files take precedence.
     pub fn project(&mut self, sources: Vec<SourceFile>) -> Result<Node, ImportError> {
         if !matches!(self.files.kind(".env"), PathKind::Missing | PathKind::Directory) {
-            self.env_file(".env", SourceSpan::default())?;
+            self.load_env_file(".env", SourceSpan::default())?;
         }
         let mut project = Node::new(SourceSpan::default(), Value::Map(Vec::new()));
         for source in sources {
-            let root = self.file(source, "")?;
+            let root = self.load_file(source, "")?;
             project = merge(project, root, "");
         }
-        without_resets(&mut project);
+        remove_resets(&mut project);
         Ok(project)
     }
 
     /// Adds the variables of a file. Existing variables take precedence.
-    fn env_file(&mut self, path: &str, at: SourceSpan) -> Result<(), ImportError> {
-        let source = self.files.read(path).map_err(|why| unreadable(path, &why, at))?;
-        match assignments(&source.text, self.variables.outer) {
+    fn load_env_file(&mut self, path: &str, span: SourceSpan) -> Result<(), ImportError> {
+        let source = self.files.read(path).map_err(|reason| unreadable(path, &reason, span))?;
+        match assignments(&source.text, self.variables.shell) {
             Ok(pairs) => {
                 for (name, value) in pairs {
                     self.variables.files.entry(name).or_insert(value);
@@ -57,50 +63,55 @@ impl<'a> Loader<'a> {
             }
             Err((line, reason)) => {
                 let start = source.text.split_inclusive('\n').take(line - 1).map(str::len).sum();
-                let at = SourceSpan { file: self.keep(source, ""), start, end: start };
-                Err(ImportError::new(at, Kind::Syntax, format!("this line cannot be read: {reason}"), None))
+                let span = SourceSpan { file: self.register_file(source, ""), start, end: start };
+                Err(ImportError::new(span, Kind::Syntax, format!("this line cannot be read: {reason}"), None))
             }
         }
     }
 
-    fn keep(&mut self, source: SourceFile, directory: &str) -> usize {
-        self.read.push(LoadedFile { source, directory: directory.to_owned() });
-        self.read.len() - 1
+    /// Records a file for error messages and relative paths, and returns its index.
+    fn register_file(&mut self, source: SourceFile, directory: &str) -> usize {
+        self.loaded_files.push(LoadedFile { source, directory: directory.to_owned() });
+        self.loaded_files.len() - 1
     }
 
-    /// A file with everything that it refers to.
-    fn file(&mut self, source: SourceFile, directory: &str) -> Result<Node, ImportError> {
-        let root = self.parsed(source, directory)?;
-        let mut whole = Node::new(root.at, Value::Map(Vec::new()));
+    /// Loads a file, and resolves its `include` and `extends`.
+    fn load_file(&mut self, source: SourceFile, directory: &str) -> Result<Node, ImportError> {
+        let root = self.parse_file(source, directory)?;
+        let mut merged = Node::new(root.span, Value::Map(Vec::new()));
         if let Some(include) = root.get("include") {
             let items = match &include.value {
                 Value::List(items) => items.as_slice(),
                 _ => std::slice::from_ref(include),
             };
             for item in items {
-                let included = self.included(item, directory)?;
-                whole = merge(whole, included, "");
+                let included = self.load_include(item, directory)?;
+                merged = merge(merged, included, "");
             }
         }
+
         let names: Vec<String> = match root.get("services").and_then(Node::map) {
             Some(services) => services.iter().map(|entry| entry.key.clone()).collect(),
             None => Vec::new(),
         };
+
         if names.len() > SERVICES_MAX {
             let message = format!("this file has {} services; the limit is {SERVICES_MAX}", names.len());
-            return Err(ImportError::new(root.at, Kind::Size, message, Some("split it into several projects")));
+            return Err(ImportError::new(root.span, Kind::Size, message, Some("split it into several projects")));
         }
+
         let mut extended = BTreeMap::new();
         for name in names {
-            let service = self.extended(&root, &name, SourceSpan::default(), 0)?;
+            let service = self.resolve_extends(&root, &name, SourceSpan::default(), 0)?;
             self.extended_bytes += service.bytes();
             if self.extended_bytes > yaml::EXPANDED_BYTES_MAX {
                 let message =
                     format!("the services are larger than {} MiB after `extends`", yaml::EXPANDED_BYTES_MAX >> 20);
-                return Err(ImportError::new(service.at, Kind::Size, message, None));
+                return Err(ImportError::new(service.span, Kind::Size, message, None));
             }
             extended.insert(name, service);
         }
+
         let mut root = root;
         if let Value::Map(entries) = &mut root.value {
             entries.retain(|entry| entry.key != "include");
@@ -113,14 +124,15 @@ impl<'a> Loader<'a> {
                 }
             }
         }
-        Ok(merge(whole, root, ""))
+
+        Ok(merge(merged, root, ""))
     }
 
     /// Parses a file, substitutes variables and normalizes its services for merging.
-    fn parsed(&mut self, source: SourceFile, directory: &str) -> Result<Node, ImportError> {
+    fn parse_file(&mut self, source: SourceFile, directory: &str) -> Result<Node, ImportError> {
         let text = plain(source.text);
-        let file = self.keep(SourceFile { text, ..source }, directory);
-        if self.read.len() > FILES_MAX {
+        let file = self.register_file(SourceFile { text, ..source }, directory);
+        if self.loaded_files.len() > FILES_MAX {
             let message = format!("this project has more than {FILES_MAX} files");
             return Err(ImportError::new(
                 SourceSpan { file, ..SourceSpan::default() },
@@ -129,7 +141,8 @@ impl<'a> Loader<'a> {
                 Some("check whether a file includes itself"),
             ));
         }
-        let documents = yaml::parse(&self.read[file].source.text, file)?;
+
+        let documents = yaml::parse(&self.loaded_files[file].source.text, file)?;
         let mut root = Node::new(SourceSpan { file, ..SourceSpan::default() }, Value::Map(Vec::new()));
         for mut document in documents {
             match document.value {
@@ -138,116 +151,132 @@ impl<'a> Loader<'a> {
                 Value::Text(_) | Value::List(_) => {
                     let message = format!("expected a mapping with `services`, not {}", document.kind());
                     return Err(ImportError::new(
-                        document.at,
+                        document.span,
                         Kind::Type,
                         message,
                         Some("check that this is a Compose file"),
                     ));
                 }
             }
-            self.variables.fill(&mut document)?;
+
+            self.variables.substitute(&mut document)?;
             if let Value::Map(entries) = &mut document.value {
                 let services = entries.iter_mut().filter(|entry| entry.key == "services");
                 for entry in services {
                     if let Value::Map(services) = &mut entry.node.value {
-                        services.iter_mut().for_each(|service| normalise(&mut service.node));
+                        services.iter_mut().for_each(|service| normalize_service(&mut service.node));
                     }
                 }
             }
+
             root = merge(root, document, "");
         }
+
         Ok(root)
     }
 
-    fn included(&mut self, item: &Node, directory: &str) -> Result<Node, ImportError> {
-        let texts = |node: &Node| -> Vec<String> {
-            match &node.value {
-                Value::List(items) => items.iter().filter_map(Node::text).map(Text::flat).collect(),
-                _ => node.text().map(Text::flat).into_iter().collect(),
-            }
-        };
-        let (paths, env_files, own) = match &item.value {
+    /// Loads the files of one `include` entry.
+    fn load_include(&mut self, item: &Node, directory: &str) -> Result<Node, ImportError> {
+        let (paths, env_files, project_directory) = match &item.value {
             Value::Map(entries) => {
-                let known = ["path", "project_directory", "env_file"];
-                if let Some(entry) = entries.iter().find(|entry| !known.contains(&entry.key.as_str())) {
+                let known_keys = ["path", "project_directory", "env_file"];
+                if let Some(entry) = entries.iter().find(|entry| !known_keys.contains(&entry.key.as_str())) {
                     let message = format!("`{}` is not a key of `include`", printable(&entry.key));
-                    return Err(ImportError::new(entry.key_at, Kind::UnknownKey, message, None));
+                    return Err(ImportError::new(entry.key_span, Kind::UnknownKey, message, None));
                 }
-                let own = item.get("project_directory").and_then(Node::text).map(Text::flat);
-                let of = |key| item.get(key).map(&texts).unwrap_or_default();
-                (of("path"), of("env_file"), own)
+                let paths = item.get("path").map(Node::strings).unwrap_or_default();
+                let env_files = item.get("env_file").map(Node::strings).unwrap_or_default();
+                (paths, env_files, item.get_string("project_directory"))
             }
-            _ => (texts(item), Vec::new(), None),
+            _ => (item.strings(), Vec::new(), None),
         };
+
         if paths.is_empty() {
             return Err(ImportError::new(
-                item.at,
+                item.span,
                 Kind::Missing,
                 "this `include` entry specifies no file",
                 Some("write `path: other.yaml`"),
             ));
         }
-        let below = match own {
-            Some(own) => format!("{}/", join(directory, own.trim_end_matches('/'))),
+
+        let base_directory = match project_directory {
+            Some(project_directory) => format!("{}/", join(directory, project_directory.trim_end_matches('/'))),
             None => parent(&join(directory, &paths[0])),
         };
+
         for path in env_files {
-            self.env_file(&join(directory, &path), item.at)?;
+            self.load_env_file(&join(directory, &path), item.span)?;
         }
-        let mut whole = Node::new(item.at, Value::Map(Vec::new()));
+
+        let mut merged = Node::new(item.span, Value::Map(Vec::new()));
         for path in paths {
             let path = join(directory, &path);
-            let source = self.files.read(&path).map_err(|why| unreadable(&path, &why, item.at))?;
-            let root = self.file(source, &below)?;
-            whole = merge(whole, root, "");
+            let source = self.files.read(&path).map_err(|reason| unreadable(&path, &reason, item.span))?;
+            let root = self.load_file(source, &base_directory)?;
+            merged = merge(merged, root, "");
         }
-        Ok(whole)
+        Ok(merged)
     }
 
     /// Merges a service over the one that it extends.
-    fn extended(&mut self, root: &Node, name: &str, from: SourceSpan, depth: usize) -> Result<Node, ImportError> {
+    fn resolve_extends(
+        &mut self,
+        root: &Node,
+        name: &str,
+        reference_span: SourceSpan,
+        depth: usize,
+    ) -> Result<Node, ImportError> {
         let Some(service) = root.get("services").and_then(|services| services.get(name)) else {
             let message = format!("there is no service `{}` to extend", printable(name));
-            return Err(ImportError::new(from, Kind::Missing, message, None));
+            return Err(ImportError::new(reference_span, Kind::Missing, message, None));
         };
         let Some(extends) = service.get("extends") else { return Ok(service.clone()) };
-        if depth > EXTENSIONS_MAX {
-            let message =
-                format!("`{}` extends itself, or its `extends` chain is longer than {EXTENSIONS_MAX}", printable(name));
-            return Err(ImportError::new(extends.at, Kind::Conflict, message, None));
+
+        if depth > EXTENDS_DEPTH_MAX {
+            let message = format!(
+                "`{}` extends itself, or its `extends` chain is longer than {EXTENDS_DEPTH_MAX}",
+                printable(name)
+            );
+            return Err(ImportError::new(extends.span, Kind::Conflict, message, None));
         }
-        let word = |key: &str| extends.get(key).and_then(Node::text).map(Text::flat);
+
         let (target, file) = match &extends.value {
-            Value::Text(text) => (text.flat(), None),
-            _ => (word("service").unwrap_or_else(|| name.to_owned()), word("file")),
+            Value::Text(text) => (text.expanded(), None),
+            _ => (extends.get_string("service").unwrap_or_else(|| name.to_owned()), extends.get_string("file")),
         };
+
         let base = match file {
-            None => self.extended(root, &target, extends.at, depth + 1)?,
+            None => self.resolve_extends(root, &target, extends.span, depth + 1)?,
             Some(file) => {
-                let directory = self.read.get(extends.at.file).map_or("", |read| &read.directory).to_owned();
+                let directory =
+                    self.loaded_files.get(extends.span.file).map_or("", |loaded| &loaded.directory).to_owned();
                 let path = join(&directory, &file);
-                let other = match self.others.get(&path) {
-                    Some(other) => other.clone(),
+                let other_root = match self.extended_files.get(&path) {
+                    Some(other_root) => other_root.clone(),
                     None => {
-                        let source = self.files.read(&path).map_err(|why| unreadable(&path, &why, extends.at))?;
-                        let other = self.parsed(source, &parent(&path))?;
-                        self.others.insert(path, other.clone());
-                        other
+                        let source =
+                            self.files.read(&path).map_err(|reason| unreadable(&path, &reason, extends.span))?;
+                        let other_root = self.parse_file(source, &parent(&path))?;
+                        self.extended_files.insert(path, other_root.clone());
+                        other_root
                     }
                 };
-                self.extended(&other, &target, extends.at, depth + 1)?
+                self.resolve_extends(&other_root, &target, extends.span, depth + 1)?
             }
         };
-        let mut own = service.clone();
-        if let Value::Map(entries) = &mut own.value {
+
+        let mut overrides = service.clone();
+        if let Value::Map(entries) = &mut overrides.value {
             entries.retain(|entry| entry.key != "extends");
         }
-        Ok(merge(base, own, ""))
+
+        Ok(merge(base, overrides, ""))
     }
 }
 
-fn unreadable(path: &str, why: &str, at: SourceSpan) -> ImportError {
-    ImportError::new(at, Kind::Missing, format!("{} cannot be read: {why}", printable(path)), None)
+fn unreadable(path: &str, reason: &str, span: SourceSpan) -> ImportError {
+    ImportError::new(span, Kind::Missing, format!("{} cannot be read: {reason}", printable(path)), None)
 }
 
 /// Converts a path relative to `directory` into one relative to the project's directory.
@@ -255,6 +284,7 @@ pub fn join(directory: &str, path: &str) -> String {
     if path.starts_with(['/', '~']) {
         return path.to_owned();
     }
+
     let mut parts: Vec<&str> = Vec::new();
     for part in directory.split('/').chain(path.split('/')) {
         match part {
@@ -265,17 +295,18 @@ pub fn join(directory: &str, path: &str) -> String {
             part => parts.push(part),
         }
     }
+
     let root = if directory.starts_with('/') { "/" } else { "" };
     format!("{root}{}", parts.join("/"))
 }
 
 /// Formats a project-relative path for service.toml.
-pub fn written(path: &str) -> String {
+pub fn format_path(path: &str) -> String {
     if path.starts_with(['/', '~']) || path.starts_with("../") { path.to_owned() } else { format!("./{path}") }
 }
 
 fn parent(path: &str) -> String {
-    path.rfind('/').map(|at| path[..=at].to_owned()).unwrap_or_default()
+    path.rfind('/').map(|slash| path[..=slash].to_owned()).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -283,7 +314,7 @@ mod tests {
     use super::join;
 
     #[test]
-    fn paths_are_seen_from_the_project() {
+    fn joined_paths_are_relative_to_the_project_directory() {
         let joined = [
             ("", "./a.conf"),
             ("sub/", "../b"),

@@ -2,10 +2,10 @@
 
 use orca_config::toml::{Kind, Problem, SourceFile};
 
-/// A place in one of the files.
+/// A range of bytes in one of the project's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SourceSpan {
-    /// Its number among the files that were read.
+    /// The file's index in the list of loaded files.
     pub file: usize,
     pub start: usize,
     pub end: usize,
@@ -13,15 +13,15 @@ pub struct SourceSpan {
 
 #[derive(Debug, Clone)]
 pub struct ImportError {
-    pub at: SourceSpan,
+    pub span: SourceSpan,
     pub kind: Kind,
     pub message: String,
     pub hint: Option<String>,
 }
 
 impl ImportError {
-    pub fn new(at: SourceSpan, kind: Kind, message: impl Into<String>, hint: Option<&str>) -> ImportError {
-        ImportError { at, kind, message: message.into(), hint: hint.map(str::to_owned) }
+    pub fn new(span: SourceSpan, kind: Kind, message: impl Into<String>, hint: Option<&str>) -> ImportError {
+        ImportError { span, kind, message: message.into(), hint: hint.map(str::to_owned) }
     }
 }
 
@@ -33,21 +33,24 @@ pub struct LoadedFile {
     pub directory: String,
 }
 
-pub fn line(text: &str, at: usize) -> usize {
-    text.as_bytes()[..at.min(text.len())].iter().filter(|byte| **byte == b'\n').count() + 1
+/// The one-based number of the line that contains a byte offset.
+pub fn line(text: &str, offset: usize) -> usize {
+    text.as_bytes()[..offset.min(text.len())].iter().filter(|byte| **byte == b'\n').count() + 1
 }
 
-pub fn problem(files: &[LoadedFile], fault: ImportError) -> Problem {
-    let ImportError { at, kind, message, hint } = fault;
-    let (name, text) = match files.get(at.file) {
-        Some(read) => (read.source.name.clone(), read.source.text.as_str()),
+/// Resolves the span of an error to a file name, line and column.
+pub fn problem(files: &[LoadedFile], error: ImportError) -> Problem {
+    let ImportError { span, kind, message, hint } = error;
+    let (name, text) = match files.get(span.file) {
+        Some(file) => (file.source.name.clone(), file.source.text.as_str()),
         None => (String::new(), ""),
     };
-    let start = text.floor_char_boundary(at.start);
+    let start = text.floor_char_boundary(span.start);
     let line_start = text[..start].rfind('\n').map_or(0, |end| end + 1);
+
     Problem {
         file: name,
-        span: start..text.floor_char_boundary(at.end).max(start),
+        span: start..text.floor_char_boundary(span.end).max(start),
         line: line(text, start),
         column: text[line_start..start].chars().count() + 1,
         kind,
@@ -59,10 +62,10 @@ pub fn problem(files: &[LoadedFile], fault: ImportError) -> Problem {
 /// Shortens text from a file for use in a message, and neutralizes terminal control characters.
 pub fn printable(text: &str) -> String {
     const LENGTH_MAX: usize = 80;
-    let mut short: String =
+    let mut shortened: String =
         text.chars().take(LENGTH_MAX).map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect();
     if text.chars().nth(LENGTH_MAX).is_some() {
-        short.push_str("...");
+        shortened.push_str("...");
     }
-    short
+    shortened
 }

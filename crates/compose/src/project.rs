@@ -6,11 +6,11 @@ use orca_config::toml::{Kind, Problem};
 
 use crate::keys::Section;
 use crate::load::Loader;
-use crate::ports::{called, image_port, is_web};
+use crate::ports::{image_port, infer_ports, is_web};
 use crate::problem::{SourceSpan, line, printable, problem};
 use crate::proxy::Proxy;
 use crate::reader::{Fields, Report, Weight};
-use crate::secret::{Secrets, can_stay_a_file};
+use crate::secret::{Secrets, can_keep_env_file};
 use crate::service::{Converter, Variable};
 use crate::variables::{Variables, assignments};
 use crate::volumes::{Binds, Mounts};
@@ -19,42 +19,47 @@ use crate::yaml::{Entry, Node, Text, Value};
 use crate::{Files, Imported, Note, PathKind, Request, SeedSource, label};
 
 pub fn import(request: Request, files: &dyn Files) -> Result<Imported, Vec<Problem>> {
-    let outer = |name: &str| files.variable(name);
-    let mut loader = Loader::new(files, &outer);
+    let shell = |name: &str| files.variable(name);
+    let mut loader = Loader::new(files, &shell);
     let mut report = Report::default();
     let root = match loader.project(request.sources) {
         Ok(root) => root,
-        Err(fault) => return Err(vec![problem(&loader.read, fault)]),
+        Err(error) => return Err(vec![problem(&loader.loaded_files, error)]),
     };
-    let Loader { read, variables, .. } = loader;
+    let Loader { loaded_files, variables, .. } = loader;
+
     let mut profiles = request.profiles;
     if profiles.is_empty()
         && let Some(listed) = variables.get("COMPOSE_PROFILES")
     {
         profiles = listed.split(',').map(|name| name.trim().to_owned()).collect();
     }
-    let converted = convert(&root, &variables, files, &read, &profiles, &request.default_name, &mut report);
-    for (name, at) in &variables.missing {
+
+    let converted = convert(&root, &variables, files, &loaded_files, &profiles, &request.default_name, &mut report);
+    for (name, span) in &variables.missing {
         let text = format!("`${{{name}}}` is not set, so it is empty: set it in `.env`, and import again");
-        report.note(Weight::ToDo, name, *at, text);
+        report.note(Weight::ToDo, name, *span, text);
     }
-    if !report.faults.is_empty() {
-        let mut faults = report.faults;
-        faults.sort_by_key(|fault| (fault.at.file, fault.at.start));
-        return Err(faults.into_iter().map(|fault| problem(&read, fault)).collect());
+
+    if !report.errors.is_empty() {
+        let mut errors = report.errors;
+        errors.sort_by_key(|error| (error.span.file, error.span.start));
+        return Err(errors.into_iter().map(|error| problem(&loaded_files, error)).collect());
     }
-    let mut remarks = report.remarks;
-    remarks.sort_by_key(|remark| remark.weight);
-    let notes = remarks.into_iter().map(|remark| {
-        let source = read.get(remark.at.file).map(|read| &read.source);
+
+    let mut pending_notes = report.notes;
+    pending_notes.sort_by_key(|note| note.weight);
+    let notes = pending_notes.into_iter().map(|note| {
+        let source = loaded_files.get(note.span.file).map(|loaded| &loaded.source);
         Note {
-            weight: remark.weight,
-            key: remark.key,
+            weight: note.weight,
+            key: note.key,
             file: source.map(|source| source.name.clone()).unwrap_or_default(),
-            line: source.map_or(1, |source| line(&source.text, remark.at.start)),
-            text: remark.text,
+            line: source.map_or(1, |source| line(&source.text, note.span.start)),
+            text: note.text,
         }
     });
+
     Ok(Imported { notes: notes.collect(), ..converted })
 }
 
@@ -62,18 +67,19 @@ fn convert(
     root: &Node,
     variables: &Variables<'_>,
     files: &dyn Files,
-    read: &[crate::problem::LoadedFile],
+    loaded_files: &[crate::problem::LoadedFile],
     profiles: &[String],
     default_name: &str,
     report: &mut Report,
 ) -> Imported {
-    let mut top = Fields::of(root, Section::File, "", report);
-    let written = top.word("name", report);
-    let name = variables.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty()).or(written);
+    let mut top_level = Fields::new(root, Section::File, "", report);
+    let declared_name = top_level.string("name", report);
+    let name = variables.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty()).or(declared_name);
     let project = label(name.as_deref().unwrap_or(default_name));
+
     let mut mounts = Mounts {
         files,
-        read,
+        loaded_files,
         project: compose_name(&name.or_else(|| files.directory_name()).unwrap_or_else(|| default_name.to_owned())),
         volumes: BTreeMap::new(),
         configs: BTreeMap::new(),
@@ -84,105 +90,130 @@ fn convert(
         binds: Binds::default(),
         subpaths: BTreeMap::new(),
     };
-    mounts.declare(&mut top, &|name| variables.get(name), report);
-    networks(&mut top, report);
-    let services = services(&mut top, profiles, report);
-    top.finish(report);
+
+    mounts.read_declarations(&mut top_level, &|name| variables.get(name), report);
+    read_networks(&mut top_level, report);
+    let services = select_services(&mut top_level, profiles, report);
+    top_level.finish(report);
 
     let names: Vec<&str> = services.iter().map(|entry| entry.key.as_str()).collect();
     let mut secrets = Secrets::default();
     let mut environments = BTreeMap::new();
     for Entry { key, node, .. } in &services {
-        let environment = environment(node, key, variables, files, read, report);
+        let environment = read_environment(node, key, variables, files, loaded_files, report);
         // Collect all secrets before examining any address with a password.
         for (name, variable) in &environment {
             if let Some(text) = &variable.text {
-                secrets.of_variable(name, text, key);
+                secrets.convert_secret_variable(name, text, key);
             }
         }
         environments.insert(key.as_str(), environment);
     }
-    let texts: Vec<String> = environments
+
+    let values: Vec<String> = environments
         .values()
-        .flat_map(|environment| environment.values().filter_map(|variable| variable.text.as_ref()).map(Text::flat))
+        .flat_map(|environment| environment.values().filter_map(|variable| variable.text.as_ref()).map(Text::expanded))
         .collect();
-    let called = called(texts.iter().map(String::as_str), &names);
-    let job_names = jobs(&services, &texts, report);
+    let called_ports = infer_ports(values.iter().map(String::as_str), &names);
+    let job_names = find_jobs(&services, &values, report);
     let variable = |name: &str| variables.get(name);
-    mounts.survey(&services);
+    mounts.record_mounts(&services);
+
     let mut converter = Converter {
         project: &project,
         variable: &variable,
-        called,
+        called_ports,
         aliases: crate::names::aliases(&services, &job_names, report),
         jobs: job_names,
-        has_one_site: services.iter().filter(|service| is_web(&service.node)).count() == 1,
-        left_out: left_out(&top_services(root), &names),
+        has_one_web_service: services.iter().filter(|service| is_web(&service.node)).count() == 1,
+        unselected: unselected_names(&all_service_names(root), &names),
         names: names.iter().map(|name| (*name).to_owned()).collect(),
         environments: &environments,
-        proxy: Proxy::of(&services),
+        proxy: Proxy::from_services(&services),
         secrets,
         mounts,
         report,
     };
+
     let mut text = format!("project = {}\n", Item::text(&project));
-    let (mut count, mut jobs) = (0, 0);
-    let mut taken: BTreeMap<String, &str> = BTreeMap::new();
-    for Entry { key, key_at, node } in &services {
-        let ours = label(key);
-        // Both spellings resolve to the same service.
-        if let Some(other) = taken.insert(ours.replace('_', "-"), key) {
-            let message = format!("`{}` and `{}` would both be named `{ours}`", printable(other), printable(key));
-            converter.report.fault(*key_at, Kind::Conflict, message, Some("rename one of them"));
+    let mut service_count = 0;
+    let mut job_count = 0;
+    let mut used_names: BTreeMap<String, &str> = BTreeMap::new();
+    for Entry { key, key_span, node } in &services {
+        let orca_name = label(key);
+        // Names that differ only in `_` and `-` conflict, because both spellings resolve to the same service.
+        if let Some(other) = used_names.insert(orca_name.replace('_', "-"), key) {
+            let message = format!("`{}` and `{}` would both be named `{orca_name}`", printable(other), printable(key));
+            converter.report.error(*key_span, Kind::Conflict, message, Some("rename one of them"));
         }
-        let Some(mut table) = converter.service(key, *key_at, node) else { continue };
+        let Some(mut table) = converter.convert_service(key, *key_span, node) else { continue };
         let is_job = converter.jobs.contains(key);
         if is_job && !is_awaited(&services, key) {
             table.set("run_on_deploy", Item::Bool(true));
             table.sort();
         }
-        jobs += usize::from(is_job);
-        count += usize::from(!is_job);
+        job_count += usize::from(is_job);
+        service_count += usize::from(!is_job);
         text.push('\n');
         table.write(&mut text, if is_job { "job" } else { "service" }, true);
     }
+
     let Converter { mounts, secrets, report, .. } = converter;
-    for (key, at) in &mounts.unused {
-        report.note(Weight::NotNeeded, key, *at, "no service uses it");
+    for (key, span) in &mounts.unused {
+        report.note(Weight::NotNeeded, key, *span, "no service uses it");
     }
-    let place = |key: &str| {
-        let entry = root.map().unwrap_or_default().iter().find(|entry| entry.key == key);
-        entry.map_or(root.at, |entry| entry.key_at)
-    };
-    let (at, services_at) = (place("volumes"), place("services"));
-    if !mounts.seeds.is_empty() {
-        let describe = |(volume, source): (&String, &SeedSource)| match source {
-            SeedSource::Directory { path: origin, .. } | SeedSource::Docker { name: origin, .. } => {
-                format!("{volume} (now {})", printable(origin))
-            }
-        };
-        let all: Vec<String> = mounts.seeds.iter().map(describe).collect();
-        let text = format!(
-            "with service.toml, these volumes start empty: {}. To copy the existing data, first deploy the Compose file \
-             once: `orca deploy -f FILE`",
-            all.join(", ")
-        );
-        report.note(Weight::ToDo, "volumes", at, text);
-    }
-    if !mounts.allowances.is_empty() {
-        let all = Item::texts(mounts.allowances.iter().cloned());
-        let text = format!(
-            "deploying requires the admin role and this setting under `[policy]` in cluster.toml: \
-                 `allow_host = {all}`"
-        );
-        report.note(Weight::ToDo, "services", services_at, text);
-    }
+
+    report_manual_steps(root, &mounts, report);
+
     let secrets = secrets.into_values();
     let unset = secrets.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| name);
     let optional = unset.filter(|name| !variables.required.contains(*name) && !mounts.declares_secret(name));
     let optional_secrets = optional.cloned().collect();
     let seeds = mounts.seeds;
-    Imported { project, text, services: count, jobs, notes: Vec::new(), secrets, optional_secrets, seeds }
+
+    Imported {
+        project,
+        text,
+        services: service_count,
+        jobs: job_count,
+        notes: Vec::new(),
+        secrets,
+        optional_secrets,
+        seeds,
+    }
+}
+
+/// Adds notes for the data that must be copied, and for the host access that an admin must allow.
+fn report_manual_steps(root: &Node, mounts: &Mounts<'_>, report: &mut Report) {
+    if !mounts.seeds.is_empty() {
+        let volumes: Vec<String> = mounts.seeds.iter().map(|(volume, source)| describe_seed(volume, source)).collect();
+        let text = format!(
+            "with service.toml, these volumes start empty: {}. To copy the existing data, first deploy the Compose file \
+             once: `orca deploy -f FILE`",
+            volumes.join(", ")
+        );
+        report.note(Weight::ToDo, "volumes", top_level_span(root, "volumes"), text);
+    }
+
+    if !mounts.allowances.is_empty() {
+        let allowances = Item::texts(mounts.allowances.iter().cloned());
+        let text = format!(
+            "deploying requires the admin role and this setting under `[policy]` in cluster.toml: \
+                 `allow_host = {allowances}`"
+        );
+        report.note(Weight::ToDo, "services", top_level_span(root, "services"), text);
+    }
+}
+
+fn describe_seed(volume: &str, source: &SeedSource) -> String {
+    let (SeedSource::Directory { path: origin, .. } | SeedSource::Docker { name: origin, .. }) = source;
+    format!("{volume} (now {})", printable(origin))
+}
+
+/// The span of a top-level key, or of the whole document if the key is absent.
+fn top_level_span(root: &Node, key: &str) -> SourceSpan {
+    let entry = root.map().unwrap_or_default().iter().find(|entry| entry.key == key);
+    entry.map_or(root.span, |entry| entry.key_span)
 }
 
 /// The project's name in Compose, which begins the names of its Docker volumes. It can differ from the name in Orca.
@@ -192,28 +223,28 @@ fn compose_name(name: &str) -> String {
     name.trim_start_matches(['-', '_']).to_owned()
 }
 
-fn top_services(root: &Node) -> Vec<&str> {
+fn all_service_names(root: &Node) -> Vec<&str> {
     let services = root.get("services").and_then(Node::map).unwrap_or_default();
     services.iter().map(|entry| entry.key.as_str()).collect()
 }
 
-fn left_out(all: &[&str], kept: &[&str]) -> BTreeSet<String> {
-    all.iter().filter(|name| !kept.contains(name)).map(|name| (*name).to_owned()).collect()
+fn unselected_names(names: &[&str], selected: &[&str]) -> BTreeSet<String> {
+    names.iter().filter(|name| !selected.contains(name)).map(|name| (*name).to_owned()).collect()
 }
 
 /// Reads the top-level `networks`. Nothing is converted, but some may have been intended for isolation.
-fn networks(top: &mut Fields<'_>, report: &mut Report) {
-    let Some(entry) = top.take("networks") else { return };
-    let key = top.key("networks");
-    let why = Section::File.key("networks").map_or("", |key| key.remark);
-    report.note(Weight::NotNeeded, &key, entry.key_at, why);
+fn read_networks(top_level: &mut Fields<'_>, report: &mut Report) {
+    let Some(entry) = top_level.take("networks") else { return };
+    let key = top_level.key("networks");
+    let reason = Section::File.key("networks").map_or("", |key| key.remark);
+    report.note(Weight::NotNeeded, &key, entry.key_span, reason);
+
     let Some(networks) = entry.node.map() else { return report.expected(&entry.node, "a mapping") };
     for Entry { key: name, node, .. } in networks {
-        let mut fields = Fields::of(node, Section::Network, &format!("{key}.{name}"), report);
-        for switch in ["external", "internal"] {
-            let is_off = |node: &Node| node.text().is_some_and(|text| text.flat() == "false");
-            if node.get(switch).is_some_and(is_off) {
-                fields.take(switch);
+        let mut fields = Fields::new(node, Section::Network, &format!("{key}.{name}"), report);
+        for flag in ["external", "internal"] {
+            if node.get_string(flag).is_some_and(|value| value == "false") {
+                fields.take(flag);
             }
         }
         fields.finish(report);
@@ -221,94 +252,107 @@ fn networks(top: &mut Fields<'_>, report: &mut Report) {
 }
 
 /// The services that have a selected profile or no profile.
-fn services<'a>(top: &mut Fields<'a>, profiles: &[String], report: &mut Report) -> Vec<&'a Entry> {
-    let Some(entry) = top.take("services") else {
+fn select_services<'a>(top_level: &mut Fields<'a>, profiles: &[String], report: &mut Report) -> Vec<&'a Entry> {
+    let Some(entry) = top_level.take("services") else {
         let hint = "check that this is a Compose file";
-        report.fault(SourceSpan::default(), Kind::Missing, "there are no `services` in this file", Some(hint));
+        report.error(SourceSpan::default(), Kind::Missing, "there are no `services` in this file", Some(hint));
         return Vec::new();
     };
+
     let Some(services) = entry.node.map() else {
         report.expected(&entry.node, "a mapping");
         return Vec::new();
     };
-    let mut kept = Vec::new();
+
+    let mut selected_services = Vec::new();
     for service in services {
         let Some(node) = service.node.get("profiles") else {
-            kept.push(service);
+            selected_services.push(service);
             continue;
         };
-        let of = |node: &Node| node.text().map(Text::flat);
-        let own: Vec<String> = match &node.value {
-            Value::List(items) => items.iter().filter_map(of).collect(),
-            _ => of(node).into_iter().collect(),
-        };
-        if own.is_empty()
-            || own.iter().any(|profile| profiles.contains(profile) || profiles.iter().any(|all| all == "*"))
+        let service_profiles = node.strings();
+
+        if service_profiles.is_empty()
+            || service_profiles
+                .iter()
+                .any(|profile| profiles.contains(profile) || profiles.iter().any(|selected| selected == "*"))
         {
-            kept.push(service);
+            selected_services.push(service);
         } else {
-            let names: Vec<String> = own.iter().map(|name| printable(name)).collect();
+            let names: Vec<String> = service_profiles.iter().map(|name| printable(name)).collect();
             let text = format!(
                 "not imported: it is in the profile {}; add `--profile {}` to import it",
                 names.join(", "),
                 names[0]
             );
-            report.note(Weight::ToDo, &format!("services.{}", service.key), service.key_at, text);
+            report.note(Weight::ToDo, &format!("services.{}", service.key), service.key_span, text);
         }
     }
-    kept
+
+    selected_services
 }
 
 /// The services that run to completion, because others wait for them to finish or because they look like one-off tasks.
-/// `texts` are the values of all variables.
-fn jobs(services: &[&Entry], texts: &[String], report: &mut Report) -> BTreeSet<String> {
+/// `values` are the values of all variables.
+fn find_jobs(services: &[&Entry], values: &[String], report: &mut Report) -> BTreeSet<String> {
     let mut jobs = BTreeSet::new();
     for service in services {
         if is_awaited(services, &service.key) {
             jobs.insert(service.key.clone());
         }
         let mode =
-            service.node.get("deploy").and_then(|deploy| deploy.get("mode")).and_then(Node::text).map(Text::flat);
+            service.node.get("deploy").and_then(|deploy| deploy.get("mode")).and_then(Node::text).map(Text::expanded);
         if mode.is_some_and(|mode| mode.ends_with("-job")) {
             jobs.insert(service.key.clone());
         }
     }
+
     for service in services {
         // Another service may connect to this one while it runs.
-        let is_host = |text: &String| text.split(['/', '@', ':', ',', ' ']).any(|word| word == service.key);
-        let has_dependents =
-            services.iter().any(|it| it.node.get("depends_on").and_then(|all| all.get(&service.key)).is_some());
-        let is_needed = texts.iter().any(is_host) || has_dependents && !is_task_name(&service.key);
+        let has_dependents = services.iter().any(|other| {
+            other.node.get("depends_on").and_then(|dependencies| dependencies.get(&service.key)).is_some()
+        });
+        let is_needed = values.iter().any(|text| mentions_host(text, &service.key))
+            || has_dependents && !is_task_name(&service.key);
         if !is_needed && is_one_shot(service) && jobs.insert(service.key.clone()) {
             let text = "this is a job, because it has a command, no ports and is not restarted. It runs once after each \
                         change, for at most an hour; to keep it running, set `restart: always`";
-            report.note(Weight::Changed, &format!("services.{}", service.key), service.key_at, text);
+            report.note(Weight::Changed, &format!("services.{}", service.key), service.key_span, text);
         }
     }
+
     jobs
+}
+
+fn mentions_host(text: &str, host: &str) -> bool {
+    text.split(['/', '@', ':', ',', ' ']).any(|word| word == host)
+}
+
+fn has_any_key(service: &Node, keys: &[&str]) -> bool {
+    keys.iter().any(|key| service.get(key).is_some())
 }
 
 /// Whether another service waits for this one to complete, which also starts it.
 fn is_awaited(services: &[&Entry], name: &str) -> bool {
     let mut conditions =
-        services.iter().filter_map(|it| it.node.get("depends_on")?.get(name)?.get("condition")?.text());
-    conditions.any(|condition| condition.flat() == "service_completed_successfully")
+        services.iter().filter_map(|other| other.node.get("depends_on")?.get(name)?.get("condition")?.text());
+    conditions.any(|condition| condition.expanded() == "service_completed_successfully")
 }
 
 /// Whether a service runs its own command once, and shows no sign of being a server.
 fn is_one_shot(Entry { key: name, node: service, .. }: &Entry) -> bool {
-    let word = |key: &str| service.get(key).and_then(Node::text).map(Text::flat).unwrap_or_default();
-    let has = |keys: &[&str]| keys.iter().any(|key| service.get(key).is_some());
-    let is_server = image_port(&word("image")).is_some() && !has(&["depends_on"]);
-    let is_once = match word("restart").as_str() {
+    let is_server = image_port(&service.get_string("image").unwrap_or_default()).is_some()
+        && !has_any_key(service, &["depends_on"]);
+    let runs_once = match service.get_string("restart").unwrap_or_default().as_str() {
         "no" | "false" => true,
         "always" | "unless-stopped" => false,
         // Many workers have no restart policy.
         _ => is_task_name(name),
     };
-    is_once
-        && has(&["command", "entrypoint"])
-        && !has(&["ports", "expose", "healthcheck", "network_mode", "labels"])
+
+    runs_once
+        && has_any_key(service, &["command", "entrypoint"])
+        && !has_any_key(service, &["ports", "expose", "healthcheck", "network_mode", "labels"])
         && !is_server
 }
 
@@ -317,50 +361,54 @@ fn is_task_name(name: &str) -> bool {
     name.split(['-', '_']).any(|part| TASKS.contains(&part))
 }
 
-/// The variables of a service. Its own override those from its files.
-fn environment(
+/// The variables of a service. Those in `environment` override those from `env_file`.
+fn read_environment(
     service: &Node,
     name: &str,
     variables: &Variables<'_>,
     files: &dyn Files,
-    read: &[crate::problem::LoadedFile],
+    loaded_files: &[crate::problem::LoadedFile],
     report: &mut Report,
 ) -> BTreeMap<String, Variable> {
-    let mut all = BTreeMap::new();
+    let mut environment = BTreeMap::new();
     let mut order = 0;
     let items = match service.get("env_file").map(|node| &node.value) {
         Some(Value::List(items)) => items.as_slice(),
         _ => &[],
     };
+
     for item in items {
-        let path = item.text().or_else(|| item.get("path").and_then(Node::text)).map(Text::flat);
+        let path = item.text().or_else(|| item.get("path").and_then(Node::text)).map(Text::expanded);
         let Some(path) = path else { continue };
-        let directory = read.get(item.at.file).map_or("", |read| &read.directory);
+        let directory = loaded_files.get(item.span.file).map_or("", |loaded| &loaded.directory);
         let joined = crate::load::join(directory, &path);
+
         let source = match files.read(&joined) {
             Ok(source) => source,
             // The conversion of `env_file` reports it.
             Err(_) if files.kind(&joined) == PathKind::Missing => continue,
-            Err(why) => {
-                report.fault(item.at, Kind::Value, format!("{} cannot be read: {why}", printable(&path)), None);
+            Err(reason) => {
+                report.error(item.span, Kind::Value, format!("{} cannot be read: {reason}", printable(&path)), None);
                 continue;
             }
         };
+
         match assignments(&source.text, &|name| variables.get(name)) {
             Ok(pairs) => {
-                let is_in_file = can_stay_a_file(&source.text, &pairs);
+                let is_in_file = can_keep_env_file(&source.text, &pairs);
                 for (name, value) in pairs {
                     order += 1;
-                    all.insert(name, Variable { text: Some(Text::literal(value)), order, is_in_file });
+                    environment.insert(name, Variable { text: Some(Text::literal(value)), order, is_in_file });
                 }
             }
             Err((line, reason)) => {
                 let message = format!("line {line} of {} cannot be read: {reason}", printable(&path));
-                report.fault(item.at, Kind::Syntax, message, None);
+                report.error(item.span, Kind::Syntax, message, None);
             }
         }
     }
-    let own = match service.get("environment") {
+
+    let entries = match service.get("environment") {
         None => &[][..],
         Some(Node { value: Value::Null, .. }) => &[],
         Some(node) => node.map().unwrap_or_else(|| {
@@ -368,7 +416,8 @@ fn environment(
             &[]
         }),
     };
-    for Entry { key, key_at, node } in own {
+
+    for Entry { key, key_span, node } in entries {
         let text = match &node.value {
             Value::Text(text) => Some(text.clone()),
             // `NAME` without a value takes its value from the shell.
@@ -382,13 +431,16 @@ fn environment(
                 None
             }
         };
+
         if text.is_none() && node.value == Value::Null {
             let note =
                 format!("`{}` is omitted: it takes its value from your shell, where it is not set", printable(key));
-            report.note(Weight::ToDo, &format!("services.{name}.environment.{key}"), *key_at, note);
+            report.note(Weight::ToDo, &format!("services.{name}.environment.{key}"), *key_span, note);
         }
+
         order += 1;
-        all.insert(key.clone(), Variable { text, order, is_in_file: false });
+        environment.insert(key.clone(), Variable { text, order, is_in_file: false });
     }
-    all
+
+    environment
 }

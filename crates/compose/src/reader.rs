@@ -10,45 +10,46 @@ use crate::yaml::{Entry, Node, Text, Value};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Weight {
-    /// Something is not carried over, or has to be done by hand.
+    /// A setting is not imported, or a manual step is required.
     ToDo,
-    /// A decision, or a difference that is good to know.
+    /// The importer made a decision, or the behaviour differs from Compose.
     Changed,
-    /// Left out, and nothing is lost.
+    /// A setting is omitted because Orca does not need it.
     NotNeeded,
 }
 
+/// A note whose span has not been resolved to a file name and line yet.
 #[derive(Debug, Clone)]
 pub struct PendingNote {
     pub weight: Weight,
     /// The key as a path: `services.web.ports`.
     pub key: String,
-    pub at: SourceSpan,
+    pub span: SourceSpan,
     pub text: String,
 }
 
 /// The notes and errors collected during an import.
 #[derive(Debug, Default)]
 pub struct Report {
-    pub remarks: Vec<PendingNote>,
-    pub faults: Vec<ImportError>,
+    pub notes: Vec<PendingNote>,
+    pub errors: Vec<ImportError>,
 }
 
 impl Report {
-    pub fn note(&mut self, weight: Weight, key: &str, at: SourceSpan, text: impl Into<String>) {
+    pub fn note(&mut self, weight: Weight, key: &str, span: SourceSpan, text: impl Into<String>) {
         let text = text.into();
-        if !self.remarks.iter().any(|other| other.key == key && other.text == text) {
-            self.remarks.push(PendingNote { weight, key: key.to_owned(), at, text });
+        if !self.notes.iter().any(|other| other.key == key && other.text == text) {
+            self.notes.push(PendingNote { weight, key: key.to_owned(), span, text });
         }
     }
 
-    pub fn fault(&mut self, at: SourceSpan, kind: Kind, message: impl Into<String>, hint: Option<&str>) {
-        self.faults.push(ImportError::new(at, kind, message, hint));
+    pub fn error(&mut self, span: SourceSpan, kind: Kind, message: impl Into<String>, hint: Option<&str>) {
+        self.errors.push(ImportError::new(span, kind, message, hint));
     }
 
-    /// A value of the wrong type.
-    pub fn expected(&mut self, node: &Node, what: &str) {
-        self.fault(node.at, Kind::Type, format!("expected {what}, not {}", node.kind()), None);
+    /// Reports that a value has the wrong type.
+    pub fn expected(&mut self, node: &Node, expected: &str) {
+        self.error(node.span, Kind::Type, format!("expected {expected}, not {}", node.kind()), None);
     }
 }
 
@@ -58,12 +59,12 @@ pub struct Fields<'a> {
     /// The key path of this mapping.
     pub path: String,
     entries: &'a [Entry],
-    taken: Vec<bool>,
+    consumed: Vec<bool>,
 }
 
 impl<'a> Fields<'a> {
     /// A null value is treated as an empty mapping.
-    pub fn of(node: &'a Node, section: Section, path: &str, report: &mut Report) -> Fields<'a> {
+    pub fn new(node: &'a Node, section: Section, path: &str, report: &mut Report) -> Fields<'a> {
         let entries = match &node.value {
             Value::Map(entries) => entries.as_slice(),
             Value::Null => &[],
@@ -72,18 +73,19 @@ impl<'a> Fields<'a> {
                 &[]
             }
         };
-        Fields { section, path: path.to_owned(), entries, taken: vec![false; entries.len()] }
+        Fields { section, path: path.to_owned(), entries, consumed: vec![false; entries.len()] }
     }
 
+    /// The full path of one of this mapping's keys.
     pub fn key(&self, name: &str) -> String {
         if self.path.is_empty() { name.to_owned() } else { format!("{}.{name}", self.path) }
     }
 
     /// Returns a key that has a value, and marks it as consumed.
     pub fn take(&mut self, name: &str) -> Option<&'a Entry> {
-        let at = self.entries.iter().position(|entry| entry.key == name)?;
-        self.taken[at] = true;
-        Some(&self.entries[at]).filter(|entry| entry.node.value != Value::Null)
+        let index = self.entries.iter().position(|entry| entry.key == name)?;
+        self.consumed[index] = true;
+        Some(&self.entries[index]).filter(|entry| entry.node.value != Value::Null)
     }
 
     pub fn text(&mut self, name: &str, report: &mut Report) -> Option<&'a Text> {
@@ -94,56 +96,58 @@ impl<'a> Fields<'a> {
         entry.node.text()
     }
 
-    /// Reads a string with its variables substituted.
-    pub fn word(&mut self, name: &str, report: &mut Report) -> Option<String> {
-        self.text(name, report).map(Text::flat).filter(|text| !text.is_empty())
+    /// Reads a string with its variables substituted. An empty string counts as absent.
+    pub fn string(&mut self, name: &str, report: &mut Report) -> Option<String> {
+        self.text(name, report).map(Text::expanded).filter(|text| !text.is_empty())
     }
 
     pub fn bool(&mut self, name: &str, report: &mut Report) -> Option<bool> {
         let entry = self.take(name)?;
-        match entry.node.text().map(|text| text.flat().to_ascii_lowercase()).as_deref() {
+        match entry.node.text().map(|text| text.expanded().to_ascii_lowercase()).as_deref() {
             Some("true" | "yes" | "on") => Some(true),
             Some("false" | "no" | "off") => Some(false),
             _ => {
-                report.fault(entry.node.at, Kind::Type, "expected `true` or `false`", None);
+                report.error(entry.node.span, Kind::Type, "expected `true` or `false`", None);
                 None
             }
         }
     }
 
-    /// Parses a value as a `T`, and reports the given message on failure.
+    /// Parses a value as a `T`, and reports on failure that it is not `expected`, such as "a number".
     pub fn parse<T>(
         &mut self,
         name: &str,
         report: &mut Report,
-        what: &str,
-        read: impl Fn(&str) -> Option<T>,
+        expected: &str,
+        parse_value: impl Fn(&str) -> Option<T>,
     ) -> Option<T> {
         let entry = self.take(name)?;
         let Some(text) = entry.node.text() else {
-            report.expected(&entry.node, what);
+            report.expected(&entry.node, expected);
             return None;
         };
-        let text = text.flat();
-        let value = read(text.trim());
+        let text = text.expanded();
+        let value = parse_value(text.trim());
+
         if value.is_none() {
-            let message = format!("`{}` is not {what}", printable(&text));
-            report.fault(entry.node.at, Kind::Value, message, None);
+            let message = format!("`{}` is not {expected}", printable(&text));
+            report.error(entry.node.span, Kind::Value, message, None);
         }
         value
     }
 
-    /// A list of texts, or a single one.
+    /// Reads a list of strings, or a single string.
     pub fn texts(&mut self, name: &str, report: &mut Report) -> Vec<(&'a Text, SourceSpan)> {
         let Some(entry) = self.take(name) else { return Vec::new() };
         let items = match &entry.node.value {
             Value::List(items) => items.as_slice(),
             _ => std::slice::from_ref(&entry.node),
         };
+
         let mut texts = Vec::new();
         for item in items {
             match item.text() {
-                Some(text) => texts.push((text, item.at)),
+                Some(text) => texts.push((text, item.span)),
                 None => report.expected(item, "a string"),
             }
         }
@@ -152,28 +156,31 @@ impl<'a> Fields<'a> {
 
     /// Reports a note or an error for every unconsumed key.
     pub fn finish(self, report: &mut Report) {
-        let unread = self.entries.iter().zip(&self.taken).filter(|(_, is_taken)| !**is_taken);
+        let unread = self.entries.iter().zip(&self.consumed).filter(|(_, is_consumed)| !**is_consumed);
         for (entry, _) in unread {
-            let Entry { key: name, key_at, node } = entry;
-            // Compose ignores them, too; anchors are already followed.
+            let Entry { key: name, key_span, node } = entry;
+            // Compose also ignores extension keys, and the anchors in them have been resolved already.
             if name.starts_with("x-") {
                 continue;
             }
+
             let Some(key) = self.section.key(name) else {
-                let known = self.section.keys().iter().map(|key| key.name);
-                let hint = suggestion(name, known);
+                let known_keys = self.section.keys().iter().map(|key| key.name);
+                let hint = suggestion(name, known_keys);
                 let message = format!("`{}` is not a Compose key", printable(name));
-                report.fault(*key_at, Kind::UnknownKey, message, hint.as_deref());
+                report.error(*key_span, Kind::UnknownKey, message, hint.as_deref());
                 continue;
             };
+
             if node.value == Value::Null {
                 continue;
             }
+
             let weight = match key.fate {
                 KeySupport::Needless => Weight::NotNeeded,
                 KeySupport::Same | KeySupport::Renamed | KeySupport::Differs | KeySupport::Absent => Weight::ToDo,
             };
-            report.note(weight, &self.key(name), *key_at, key.remark);
+            report.note(weight, &self.key(name), *key_span, key.remark);
         }
     }
 }

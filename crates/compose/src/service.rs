@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use orca_config::toml::Kind;
 
 use crate::keys::Section;
-use crate::load::{join, written};
+use crate::load::{format_path, join};
 use crate::problem::{SourceSpan, printable};
 use crate::proxy::{self, Proxy, Route};
 use crate::reader::{Fields, Report, Weight};
-use crate::secret::{Secrets, can_stay_a_file};
+use crate::secret::{Secrets, can_keep_env_file};
 use crate::variables::assignments;
 use crate::volumes::Mounts;
 use crate::write::{Item, Table};
@@ -23,15 +23,17 @@ use crate::yaml::{Entry, Node, Text, Value};
 use crate::{PathKind, label, ports};
 
 /// The generated keys that a `[[job]]` cannot have.
-const NOT_OF_JOBS: [&str; 8] = ["aliases", "deploy", "domain", "domains", "expose", "port", "readiness", "replicas"];
+const SERVICE_ONLY_KEYS: [&str; 8] =
+    ["aliases", "deploy", "domain", "domains", "expose", "port", "readiness", "replicas"];
 
 /// A variable of a service's environment.
 #[derive(Debug, Clone)]
 pub struct Variable {
     /// `None` if the value should come from the shell and is not set there.
     pub text: Option<Text>,
+    /// The position among the service's variables, which the output preserves.
     pub order: usize,
-    /// In an `env_file`, which stays as it is.
+    /// The variable is in an `env_file` that service.toml refers to, so it is not copied to `env`.
     pub is_in_file: bool,
 }
 
@@ -40,11 +42,13 @@ pub struct Converter<'a> {
     /// Reads a variable from the environment or `.env`.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
     /// The ports at which services call each other.
-    pub called: BTreeMap<String, u16>,
+    pub called_ports: BTreeMap<String, u16>,
     pub jobs: BTreeSet<String>,
-    pub has_one_site: bool,
+    /// Whether exactly one service of the project serves HTTP through the proxy.
+    pub has_one_web_service: bool,
     /// Services of profiles that were not selected.
-    pub left_out: BTreeSet<String>,
+    pub unselected: BTreeSet<String>,
+    /// The services that are imported.
     pub names: BTreeSet<String>,
     /// The aliases of each service.
     pub aliases: BTreeMap<String, Vec<String>>,
@@ -56,135 +60,166 @@ pub struct Converter<'a> {
 }
 
 impl Converter<'_> {
-    pub fn service(&mut self, name: &str, at: SourceSpan, node: &Node) -> Option<Table> {
+    /// Returns `None` for a service that is not imported.
+    pub fn convert_service(&mut self, name: &str, span: SourceSpan, node: &Node) -> Option<Table> {
         let path = format!("services.{name}");
-        let mut fields = Fields::of(node, Section::Service, &path, self.report);
+        let mut fields = Fields::new(node, Section::Service, &path, self.report);
         let is_job = self.jobs.contains(name);
-        let ours = label(name);
+        let orca_name = label(name);
         let mut table = Table::default();
-        table.set("name", Item::text(&ours));
-        if ours != name {
+        table.set("name", Item::text(&orca_name));
+
+        if orca_name != name {
             self.report.note(
                 Weight::Changed,
                 &path,
-                at,
-                format!("renamed to `{ours}`: other services must use that name"),
+                span,
+                format!("renamed to `{orca_name}`: other services must use that name"),
             );
         }
-        let _ = fields.take("profiles"); // Decided already.
-        let image = self.image(&mut fields, name, at, &mut table)?;
+
+        // The profiles were evaluated when the services were selected.
+        let _ = fields.take("profiles");
+        let image = self.convert_image(&mut fields, name, span, &mut table)?;
         let mut deploy = Table::default();
-        let route = if is_job { Route::default() } else { self.route(node, &fields.key("labels"), at) };
-        route.write(&ours, &mut table, &mut self.secrets);
-        let around = ports::PortContext {
-            name: &ours,
+        let route = if is_job { Route::default() } else { self.route(node, &fields.key("labels"), span) };
+        route.write(&orca_name, &mut table, &mut self.secrets);
+
+        let port_context = ports::PortContext {
+            name: &orca_name,
             image: &image,
-            called_at: self.called.get(name).copied(),
+            called_at: self.called_ports.get(name).copied(),
             domains: route.domains,
             proxied_port: proxy::port(node),
-            has_host_network: node.get("network_mode").and_then(Node::text).is_some_and(|mode| mode.flat() == "host"),
-            domain: self.domain(&ours),
+            has_host_network: node
+                .get("network_mode")
+                .and_then(Node::text)
+                .is_some_and(|mode| mode.expanded() == "host"),
+            domain: self.domain(&orca_name),
             is_job,
         };
-        let port = ports::convert(&mut fields, &around, &mut table, self.report);
-        self.process(&mut fields, name, &mut table);
-        self.container(&mut fields, &mut table);
-        self.privileges(&mut fields, &mut table);
-        self.kernel(&mut fields, &mut table);
-        self.networks(&mut fields, name, &mut table);
-        self.environment(&mut fields, name, &mut table);
-        self.dependencies(&mut fields, &mut table);
-        self.readiness(&mut fields, name, port, is_job, &mut table, &mut deploy);
-        self.deploy(&mut fields, is_job, &mut table, &mut deploy);
-        self.mounts.volumes(&mut fields, &ours, &mut table, &mut self.secrets, self.report);
-        self.mounts.contents(&mut fields, &ours, &mut table, &mut self.secrets, self.report);
+
+        let port = ports::convert(&mut fields, &port_context, &mut table, self.report);
+        self.convert_process(&mut fields, name, &mut table);
+        self.convert_container(&mut fields, &mut table);
+        self.convert_privileges(&mut fields, &mut table);
+        self.convert_devices_and_sysctls(&mut fields, &mut table);
+        self.convert_networks(&mut fields, name, &mut table);
+        self.convert_environment(&mut fields, name, &mut table);
+        self.convert_dependencies(&mut fields, &mut table);
+        self.convert_healthcheck(&mut fields, name, port, is_job, &mut table, &mut deploy);
+        self.convert_deploy(&mut fields, is_job, &mut table, &mut deploy);
+        self.mounts.convert_volumes(&mut fields, &orca_name, &mut table, &mut self.secrets, self.report);
+        self.mounts.convert_configs_and_secrets(&mut fields, &orca_name, &mut table, &mut self.secrets, self.report);
         fields.finish(self.report);
+
         if !deploy.lines.is_empty() {
             let entries = deploy.lines.into_iter().map(|line| (line.key, line.item)).collect();
             table.set_table("deploy", entries);
         }
+
         if is_job {
-            for key in table.retain(|key| !NOT_OF_JOBS.contains(&key)) {
+            for key in table.retain(|key| !SERVICE_ONLY_KEYS.contains(&key)) {
                 let text = format!("a job cannot have `{key}`: it runs to completion");
-                self.report.note(Weight::Changed, &path, at, text);
+                self.report.note(Weight::Changed, &path, span, text);
             }
         }
+
         table.sort();
         Some(table)
     }
 
     /// The service's route behind Traefik or nginx-proxy, unless it would lose a restriction.
-    fn route(&mut self, service: &Node, key: &str, at: SourceSpan) -> Route {
+    fn route(&mut self, service: &Node, key: &str, span: SourceSpan) -> Route {
         let route = self.proxy.route(service).unwrap_or_else(|reason| {
             let text = format!(
                 "its route is not imported, because {reason}. To publish it, set `domain` in service.toml, and \
                  restrict it with `basic_auth` or `allow`"
             );
-            self.report.note(Weight::ToDo, key, at, text);
+            self.report.note(Weight::ToDo, key, span, text);
             Route::default()
         });
+
         for name in &route.omitted {
             let text = format!("the middleware `{name}` is omitted: see the keys `headers`, `compress` and `max_body`");
-            self.report.note(Weight::ToDo, key, at, text);
+            self.report.note(Weight::ToDo, key, span, text);
         }
         route
     }
 
     /// A domain that is unique to the project. A project's only site uses the project's name.
     fn domain(&self, service: &str) -> String {
-        let host = |name: &str| name.replace('_', "-");
-        match self.has_one_site || service == self.project {
-            true => format!("{}.localhost", host(self.project)),
-            false => format!("{}.{}.localhost", host(service), host(self.project)),
+        let project = self.project.replace('_', "-");
+        match self.has_one_web_service || service == self.project {
+            true => format!("{}.localhost", project),
+            false => format!("{}.{}.localhost", service.replace('_', "-"), project),
         }
     }
 
-    fn image(&mut self, fields: &mut Fields<'_>, name: &str, at: SourceSpan, table: &mut Table) -> Option<String> {
-        let image = fields.word("image", self.report);
+    /// Writes `image` or `build`, and returns the image's name. Returns `None` if a `provider` replaces the container.
+    fn convert_image(
+        &mut self,
+        fields: &mut Fields<'_>,
+        name: &str,
+        span: SourceSpan,
+        table: &mut Table,
+    ) -> Option<String> {
+        let image = fields.string("image", self.report);
         if let Some(entry) = fields.take("build") {
-            let build = self.build(entry, &fields.key("build"), name);
+            let build = self.convert_build(entry, &fields.key("build"), name);
             table.tables.push(("build", false, build));
             if image.is_some() {
-                self.report.note(Weight::NotNeeded, &fields.key("image"), at, "Orca names the images that it builds");
+                self.report.note(Weight::NotNeeded, &fields.key("image"), span, "Orca names the images that it builds");
             }
             return Some(image.unwrap_or_default());
         }
+
         if let Some(image) = &image {
             table.set("image", Item::text(image));
         } else if let Some(provider) = fields.take("provider") {
-            let why = Section::Service.key("provider").map_or("", |key| key.remark);
-            self.report.note(Weight::ToDo, &fields.key("provider"), provider.key_at, format!("not imported: {why}"));
+            let remark = Section::Service.key("provider").map_or("", |key| key.remark);
+            self.report.note(
+                Weight::ToDo,
+                &fields.key("provider"),
+                provider.key_span,
+                format!("not imported: {remark}"),
+            );
         } else {
-            // The remaining keys may explain why.
+            // The conversion continues, because an error in another key, such as a misspelling, may be the cause.
             let message = format!("`{}` has no `image` and no `build`", printable(name));
-            self.report.fault(at, Kind::Missing, message, Some("write `image: NAME`"));
+            self.report.error(span, Kind::Missing, message, Some("write `image: NAME`"));
             return Some(String::new());
         }
+
         image
     }
 
-    fn environment(&mut self, fields: &mut Fields<'_>, name: &str, table: &mut Table) {
-        let _ = fields.take("environment"); // It has been read with those of the files.
+    fn convert_environment(&mut self, fields: &mut Fields<'_>, name: &str, table: &mut Table) {
+        // This key was read earlier, together with the env files.
+        let _ = fields.take("environment");
         if let Some(entry) = fields.take("env_file") {
             let paths = self.env_files(entry, &fields.key("env_file"));
             if !paths.is_empty() {
                 table.set("env_file", Item::texts(paths));
             }
         }
+
         let Some(environment) = self.environments.get(name) else { return };
         let mut variables: Vec<(&String, &Variable)> = environment.iter().collect();
         variables.sort_by_key(|(_, variable)| variable.order);
+
         let mut entries = Vec::new();
         for (variable, Variable { text, is_in_file, .. }) in variables {
             let Some(text) = text else { continue };
-            let value = match self.secrets.of_variable(variable, text, name) {
+            let value = match self.secrets.convert_secret_variable(variable, text, name) {
                 Some(reference) => reference,
-                None => self.secrets.of_value(variable, text, name),
+                None => self.secrets.convert_variable(variable, text, name),
             };
             if !is_in_file {
                 entries.push((variable.clone(), Item::text(value)));
             }
         }
+
         table.set_table("env", entries);
     }
 
@@ -193,43 +228,46 @@ impl Converter<'_> {
         let mut paths = Vec::new();
         for item in items {
             let (path, is_required) = match &item.value {
-                Value::Text(text) => (Some(text.flat()), true),
+                Value::Text(text) => (Some(text.expanded()), true),
                 _ => {
-                    let mut fields = Fields::of(item, Section::EnvFile, key, self.report);
-                    let path = fields.word("path", self.report);
+                    let mut fields = Fields::new(item, Section::EnvFile, key, self.report);
+                    let path = fields.string("path", self.report);
                     let is_required = fields.bool("required", self.report).unwrap_or(true);
                     fields.finish(self.report);
                     (path, is_required)
                 }
             };
+
             let Some(path) = path else { continue };
-            let directory = self.mounts.read.get(item.at.file).map_or("", |read| &read.directory);
+            let directory = self.mounts.directory(item.span);
             let path = join(directory, &path);
             if self.mounts.files.kind(&path) == PathKind::Missing {
-                let shown = printable(&path);
+                let display_path = printable(&path);
                 let (weight, text) = match is_required {
-                    true => (Weight::ToDo, format!("{shown} does not exist yet; `orca deploy` reads it")),
-                    false => (Weight::Changed, format!("{shown} is skipped: it is optional and does not exist")),
+                    true => (Weight::ToDo, format!("{display_path} does not exist yet; `orca deploy` reads it")),
+                    false => (Weight::Changed, format!("{display_path} is skipped: it is optional and does not exist")),
                 };
-                self.report.note(weight, key, item.at, text);
+                self.report.note(weight, key, item.span, text);
                 if !is_required {
                     continue;
                 }
             }
+
             // Read errors have already been reported.
             let source = self.mounts.files.read(&path).map(|source| source.text).unwrap_or_default();
             let pairs = assignments(&source, &|_| None).unwrap_or_default();
-            if can_stay_a_file(&source, &pairs) {
-                paths.push(written(&path));
+            if can_keep_env_file(&source, &pairs) {
+                paths.push(format_path(&path));
             } else {
                 let text = format!(
                     "the variables of {} are copied to `env`, because some look like secrets or \
                          use syntax that only Compose reads",
                     printable(&path)
                 );
-                self.report.note(Weight::Changed, key, item.at, text);
+                self.report.note(Weight::Changed, key, item.span, text);
             }
         }
+
         paths
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::write::Item;
 
-/// `64m`, `1.5gb`, `1048576`: bytes, in powers of 1024.
+/// Parses a size such as `64m`, `1.5gb` or `1048576` into bytes. Units are powers of 1024.
 pub fn bytes(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
     let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -15,13 +15,15 @@ pub fn bytes(text: &str) -> Option<u64> {
         "t" | "tb" | "tib" => 1 << 40,
         _ => return None,
     };
+
     let number: f64 = number.parse().ok()?;
     let bytes = number * factor as f64;
+
     // Below this, an f64 represents every integer exactly.
     (0.0..9e15).contains(&bytes).then_some(bytes as u64)
 }
 
-/// As Orca writes it: a whole number of the largest unit that fits.
+/// Formats a size for service.toml, as a whole number of the largest unit that divides it.
 pub fn memory(bytes: u64) -> Item {
     for (size, unit) in [(1_u64 << 40, "Ti"), (1 << 30, "Gi"), (1 << 20, "Mi"), (1 << 10, "Ki")] {
         if bytes >= size && bytes.is_multiple_of(size) {
@@ -31,22 +33,24 @@ pub fn memory(bytes: u64) -> Item {
     Item::text(format!("{bytes}B"))
 }
 
-/// `1m30s`, `500ms`, `10s`: seconds.
+/// Parses a duration such as `1m30s`, `500ms` or `10s` into seconds.
 pub fn seconds(text: &str) -> Option<f64> {
     let mut rest = text.trim();
     if rest.is_empty() {
         return None;
     }
+
     if rest == "0" {
         return Some(0.0);
     }
+
     let mut total = 0.0;
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let number: f64 = rest[..digits].parse().ok()?;
-        let unit = rest[digits..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |length| digits + length);
+        let unit_end = rest[digits..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |length| digits + length);
         total += number
-            * match &rest[digits..unit] {
+            * match &rest[digits..unit_end] {
                 "h" => 3600.0,
                 "m" => 60.0,
                 "s" => 1.0,
@@ -55,12 +59,13 @@ pub fn seconds(text: &str) -> Option<f64> {
                 "ns" => 1e-9,
                 _ => return None,
             };
-        rest = &rest[unit..];
+        rest = &rest[unit_end..];
     }
+
     total.is_finite().then_some(total)
 }
 
-/// Without a fraction if it has none.
+/// Formats a number for service.toml, as an integer if it has no fraction.
 pub fn number(value: f64) -> Item {
     if value.fract() == 0.0 && (0.0..9e15).contains(&value) { Item::Integer(value as u64) } else { Item::Number(value) }
 }
@@ -70,13 +75,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_are_those_of_compose() {
+    fn sizes_and_durations_are_parsed_as_in_compose() {
         let sizes = ["64m", "1.5gb", "512M", "1048576", "10k"].map(|text| memory(bytes(text).unwrap()).to_string());
         assert_eq!(sizes, ["\"64Mi\"", "\"1536Mi\"", "\"512Mi\"", "\"1Mi\"", "\"10Ki\""]);
         let times = ["1m30s", "500ms", "10s", "1h", "0", "1.5s"].map(|text| number(seconds(text).unwrap()).to_string());
         assert_eq!(times, ["90", "0.5", "10", "3600", "0", "1.5"]);
-        for wrong in ["", "s", "10", "5 apples", "1x", "."] {
-            assert_eq!((wrong, seconds(wrong)), (wrong, None));
+        for invalid in ["", "s", "10", "5 apples", "1x", "."] {
+            assert_eq!((invalid, seconds(invalid)), (invalid, None));
         }
         assert_eq!([bytes("x"), bytes(""), bytes("1.2.3"), bytes("5q")], [None; 4]);
     }

@@ -6,7 +6,7 @@ use std::fmt::{self, Write as _};
 use toml_writer::{ToTomlKey as _, ToTomlValue as _, TomlKeyBuilder, TomlStringBuilder};
 
 /// The maximum line width. Longer lines are wrapped.
-const WIDTH: usize = 120;
+const WIDTH_MAX: usize = 120;
 /// The maximum number of entries in an inline table.
 const INLINE_MAX: usize = 5;
 
@@ -31,25 +31,25 @@ impl Item {
 }
 
 impl fmt::Display for Item {
-    /// On one line.
+    /// Formats the item on one line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Item::Text(text) => f.write_str(&quoted(text)),
             Item::Integer(number) => write!(f, "{number}"),
             // Keep the decimal point, so that the value stays a float.
             Item::Number(number) => write!(f, "{number:?}"),
-            Item::Bool(is) => write!(f, "{is}"),
+            Item::Bool(value) => write!(f, "{value}"),
             Item::List(items) => {
                 f.write_char('[')?;
-                for (number, item) in items.iter().enumerate() {
-                    write!(f, "{}{item}", if number == 0 { "" } else { ", " })?;
+                for (index, item) in items.iter().enumerate() {
+                    write!(f, "{}{item}", if index == 0 { "" } else { ", " })?;
                 }
                 f.write_char(']')
             }
             Item::Table(entries) if entries.is_empty() => f.write_str("{}"),
             Item::Table(entries) => {
-                for (number, (name, item)) in entries.iter().enumerate() {
-                    write!(f, "{}{} = {item}", if number == 0 { "{ " } else { ", " }, key(name))?;
+                for (index, (name, item)) in entries.iter().enumerate() {
+                    write!(f, "{}{} = {item}", if index == 0 { "{ " } else { ", " }, key(name))?;
                 }
                 f.write_str(" }")
             }
@@ -72,7 +72,7 @@ pub struct Line {
     pub key: String,
     pub item: Item,
     /// A comment above the line that explains a decision.
-    pub remark: Option<String>,
+    pub comment: Option<String>,
 }
 
 /// `[[service]]`, or one of its tables, with its lines.
@@ -82,12 +82,12 @@ pub struct Table {
     /// The subtables, each with its name and whether it belongs to an array of tables.
     pub tables: Vec<(&'static str, bool, Table)>,
     /// Comments above the table's header.
-    pub remarks: Vec<String>,
+    pub comments: Vec<String>,
 }
 
 impl Table {
     pub fn set(&mut self, key: &str, item: Item) {
-        self.lines.push(Line { key: key.to_owned(), item, remark: None });
+        self.lines.push(Line { key: key.to_owned(), item, comment: None });
     }
 
     /// Appends a string to the list under this key.
@@ -98,8 +98,8 @@ impl Table {
         }
     }
 
-    pub fn set_with(&mut self, key: &str, item: Item, remark: impl Into<String>) {
-        self.lines.push(Line { key: key.to_owned(), item, remark: Some(remark.into()) });
+    pub fn set_with_comment(&mut self, key: &str, item: Item, comment: impl Into<String>) {
+        self.lines.push(Line { key: key.to_owned(), item, comment: Some(comment.into()) });
     }
 
     /// Sets a table with these entries: inline if it is short, otherwise as a subtable.
@@ -107,50 +107,53 @@ impl Table {
         if entries.is_empty() {
             return;
         }
+
         let item = Item::Table(entries);
-        if name.len() + 3 + item.to_string().chars().count() <= WIDTH
+        if name.len() + 3 + item.to_string().chars().count() <= WIDTH_MAX
             && matches!(&item, Item::Table(entries) if entries.len() <= INLINE_MAX)
         {
             return self.set(name, item);
         }
+
         let Item::Table(entries) = item else { return };
-        let lines = entries.into_iter().map(|(key, item)| Line { key, item, remark: None }).collect();
+        let lines = entries.into_iter().map(|(key, item)| Line { key, item, comment: None }).collect();
         self.tables.push((name, false, Table { lines, ..Table::default() }));
     }
 
-    /// Its keys, and those of its tables, in the order of docs/service.toml.
+    /// Sorts the keys and the subtables in the order of docs/service.toml.
     pub fn sort(&mut self) {
-        let rank = |key: &str| ORDER.iter().position(|known| *known == key).unwrap_or(ORDER.len());
         self.lines.sort_by_key(|line| rank(&line.key));
         self.tables.sort_by_key(|(name, ..)| rank(name));
     }
 
     /// Keeps the keys that `keep` accepts, and returns the removed keys.
     pub fn retain(&mut self, keep: impl Fn(&str) -> bool) -> Vec<String> {
-        let mut gone: Vec<String> = Vec::new();
+        let mut removed: Vec<String> = Vec::new();
         for name in self.lines.iter().map(|line| line.key.as_str()).chain(self.tables.iter().map(|(name, ..)| *name)) {
-            if !keep(name) && !gone.iter().any(|other| other == name) {
-                gone.push(name.to_owned());
+            if !keep(name) && !removed.iter().any(|other| other == name) {
+                removed.push(name.to_owned());
             }
         }
         self.lines.retain(|line| keep(&line.key));
         self.tables.retain(|(name, ..)| keep(name));
-        gone
+        removed
     }
 
     pub fn write(&self, out: &mut String, path: &str, is_array: bool) {
-        for remark in &self.remarks {
-            wrapped(out, remark);
+        for comment in &self.comments {
+            write_comment(out, comment);
         }
+
         let header = if is_array { format!("[[{path}]]") } else { format!("[{path}]") };
         out.push_str(&header);
         out.push('\n');
-        for Line { key: name, item, remark } in &self.lines {
-            if let Some(remark) = remark {
-                wrapped(out, remark);
+        for Line { key: name, item, comment } in &self.lines {
+            if let Some(comment) = comment {
+                write_comment(out, comment);
             }
-            let _ = writeln!(out, "{} = {}", key(name), broken(name, item)); // Writing to a String cannot fail.
+            let _ = writeln!(out, "{} = {}", key(name), format_value(name, item)); // Writing to a String cannot fail.
         }
+
         for (name, is_array, table) in &self.tables {
             out.push('\n');
             table.write(out, &format!("{path}.{name}"), *is_array);
@@ -158,11 +161,16 @@ impl Table {
     }
 }
 
+/// The position of a key in the output. Unlisted keys come last.
+fn rank(key: &str) -> usize {
+    KEY_ORDER.iter().position(|listed| *listed == key).unwrap_or(KEY_ORDER.len())
+}
+
 /// Formats an item after its key, on several lines if it is long.
-fn broken(key: &str, item: &Item) -> String {
+fn format_value(key: &str, item: &Item) -> String {
     let line = item.to_string();
     match item {
-        Item::List(items) if key.len() + 3 + line.chars().count() > WIDTH && items.len() > 1 => {
+        Item::List(items) if key.len() + 3 + line.chars().count() > WIDTH_MAX && items.len() > 1 => {
             let items: String = items.iter().map(|item| format!("    {item},\n")).collect();
             format!("[\n{items}]")
         }
@@ -174,10 +182,10 @@ fn broken(key: &str, item: &Item) -> String {
     }
 }
 
-fn wrapped(out: &mut String, text: &str) {
+fn write_comment(out: &mut String, text: &str) {
     let mut line = String::from("#");
     for word in text.split_whitespace() {
-        if line.chars().count() + 1 + word.chars().count() > WIDTH && line.len() > 1 {
+        if line.chars().count() + 1 + word.chars().count() > WIDTH_MAX && line.len() > 1 {
             out.push_str(&line);
             out.push('\n');
             line = String::from("#");
@@ -185,12 +193,13 @@ fn wrapped(out: &mut String, text: &str) {
         line.push(' ');
         line.extend(word.chars().filter(|c| !c.is_control()));
     }
+
     out.push_str(&line);
     out.push('\n');
 }
 
-/// The keys of a service and of its tables as docs/service.toml has them.
-const ORDER: [&str; 58] = [
+/// The keys of a service and of its tables in the order of docs/service.toml.
+const KEY_ORDER: [&str; 58] = [
     "name",
     "aliases",
     "image",

@@ -22,7 +22,7 @@ const REPAIRS_MAX: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    pub at: SourceSpan,
+    pub span: SourceSpan,
     pub value: Value,
     pub tag: Tag,
 }
@@ -38,7 +38,7 @@ pub enum Value {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub key: String,
-    pub key_at: SourceSpan,
+    pub key_span: SourceSpan,
     pub node: Node,
 }
 
@@ -73,25 +73,21 @@ impl Text {
         Text { parts: vec![Part::Literal(text.into())] }
     }
 
-    /// With the variables' values in their places.
-    pub fn flat(&self) -> String {
-        let part = |part: &Part| match part {
-            Part::Literal(text) => text.clone(),
-            Part::Variable { value, .. } => value.clone().unwrap_or_default(),
-        };
-        self.parts.iter().map(part).collect()
+    /// The string with the values of its variables substituted.
+    pub fn expanded(&self) -> String {
+        self.parts.iter().map(Part::as_str).collect()
     }
 
     /// Splits the text at the first of these characters.
     pub fn split_once(&self, separator: &[char]) -> Option<(String, Text)> {
         let mut before = String::new();
-        for (number, part) in self.parts.iter().enumerate() {
+        for (index, part) in self.parts.iter().enumerate() {
             match part {
                 Part::Literal(text) => {
-                    if let Some(at) = text.find(separator) {
-                        before.push_str(&text[..at]);
-                        let mut parts = vec![Part::Literal(text[at + 1..].to_owned())];
-                        parts.extend(self.parts[number + 1..].iter().cloned());
+                    if let Some(position) = text.find(separator) {
+                        before.push_str(&text[..position]);
+                        let mut parts = vec![Part::Literal(text[position + 1..].to_owned())];
+                        parts.extend(self.parts[index + 1..].iter().cloned());
                         return Some((before, Text { parts }));
                     }
                     before.push_str(text);
@@ -99,13 +95,24 @@ impl Text {
                 Part::Variable { value, .. } => before.push_str(value.as_deref().unwrap_or_default()),
             }
         }
+
         None
     }
 }
 
+impl Part {
+    /// The text that the part expands to. An unset variable is empty.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Part::Literal(text) => text,
+            Part::Variable { value, .. } => value.as_deref().unwrap_or_default(),
+        }
+    }
+}
+
 impl Node {
-    pub fn new(at: SourceSpan, value: Value) -> Node {
-        Node { at, value, tag: Tag::None }
+    pub fn new(span: SourceSpan, value: Value) -> Node {
+        Node { span, value, tag: Tag::None }
     }
 
     pub fn text(&self) -> Option<&Text> {
@@ -126,15 +133,29 @@ impl Node {
         self.map()?.iter().find(|entry| entry.key == key).map(|entry| &entry.node)
     }
 
+    /// The expanded string under this key, if the node is a mapping that has one.
+    pub fn get_string(&self, key: &str) -> Option<String> {
+        self.get(key)?.text().map(Text::expanded)
+    }
+
+    /// The expanded strings of a list, or the node's own string. Other values are skipped.
+    pub fn strings(&self) -> Vec<String> {
+        let items = match &self.value {
+            Value::List(items) => items.as_slice(),
+            Value::Null | Value::Text(_) | Value::Map(_) => std::slice::from_ref(self),
+        };
+        items.iter().filter_map(Node::text).map(Text::expanded).collect()
+    }
+
     /// The approximate size of the subtree in memory.
     pub fn bytes(&self) -> usize {
-        let inner: usize = match &self.value {
+        let content_bytes: usize = match &self.value {
             Value::Null => 0,
-            Value::Text(text) => text.flat().len(),
+            Value::Text(text) => text.expanded().len(),
             Value::List(items) => items.iter().map(Node::bytes).sum(),
             Value::Map(entries) => entries.iter().map(|entry| entry.key.len() + entry.node.bytes()).sum(),
         };
-        NODE_BYTES + inner
+        NODE_BYTES + content_bytes
     }
 
     /// The name of the value's type, for messages.
@@ -150,39 +171,55 @@ impl Node {
 
 /// The documents of a file; most have one.
 pub fn parse(text: &str, file: usize) -> Result<Vec<Node>, ImportError> {
-    let here = |start, end| SourceSpan { file, start, end };
     if text.len() > FILE_BYTES_MAX {
         let message = format!("the file has {} bytes; the limit is {FILE_BYTES_MAX}", text.len());
-        return Err(ImportError::new(here(0, 0), Kind::Size, message, Some("check that this is the right file")));
+        return Err(ImportError::new(
+            SourceSpan { file, start: 0, end: 0 },
+            Kind::Size,
+            message,
+            Some("check that this is the right file"),
+        ));
     }
+
     // The parser counts characters, whereas all other code counts bytes.
-    let mut offsets: Vec<usize> = text.char_indices().map(|(at, _)| at).chain([text.len()]).collect();
+    let mut offsets: Vec<usize> = text.char_indices().map(|(offset, _)| offset).chain([text.len()]).collect();
     let mut repaired = text.to_owned();
     let mut repairs = 0;
     loop {
-        let mut tree = Tree { open: Vec::new(), anchors: BTreeMap::new(), bytes: 0, copied: 0, documents: Vec::new() };
-        let Some(error) = tree.read(&repaired, &offsets, file)? else { return Ok(tree.documents) };
+        let mut builder = TreeBuilder {
+            open: Vec::new(),
+            anchors: BTreeMap::new(),
+            bytes: 0,
+            anchor_bytes: 0,
+            documents: Vec::new(),
+        };
+
+        let Some(error) = builder.read(&repaired, &offsets, file)? else { return Ok(builder.documents) };
         let index = error.marker().index().min(offsets.len() - 1);
-        let at = offsets[index];
+        let offset = offsets[index];
+
         // Compose accepts a closing bracket at the indentation of its key, which YAML 1.2 does not.
-        if error.info() == "invalid indentation" && text[at..].starts_with([']', '}']) && repairs < REPAIRS_MAX {
-            let place = repaired.char_indices().nth(index).map_or(repaired.len(), |(place, _)| place);
-            repaired.insert(place, ' ');
-            offsets.insert(index, at);
+        if error.info() == "invalid indentation" && text[offset..].starts_with([']', '}']) && repairs < REPAIRS_MAX {
+            let insert_at = repaired.char_indices().nth(index).map_or(repaired.len(), |(insert_at, _)| insert_at);
+            repaired.insert(insert_at, ' ');
+            offsets.insert(index, offset);
             repairs += 1;
             continue;
         }
-        // The parser has a limit of its own for brackets.
+
+        let error_span = SourceSpan { file, start: offset, end: offset };
+        // The parser has its own nesting limit for brackets.
         if error.info().contains("recursion limit") {
-            return Err(too_deep(here(at, at)));
+            return Err(too_deep(error_span));
         }
-        let (message, hint) = syntax(error.info(), &text[at..]);
-        return Err(ImportError::new(here(at, at), Kind::Syntax, message, hint));
+
+        let (message, hint) = describe_syntax_error(error.info(), &text[offset..]);
+        return Err(ImportError::new(error_span, Kind::Syntax, message, hint));
     }
 }
 
 /// The parser's message, with a hint for the most common mistakes.
-fn syntax(message: &str, rest: &str) -> (String, Option<&'static str>) {
+fn describe_syntax_error(message: &str, rest: &str) -> (String, Option<&'static str>) {
     let hint = if rest.starts_with('\t') || message.contains("tab") {
         Some("indent with spaces: YAML does not allow tabs for indentation")
     } else if message.contains("mapping values are not allowed") {
@@ -194,23 +231,24 @@ fn syntax(message: &str, rest: &str) -> (String, Option<&'static str>) {
 }
 
 /// A list or mapping that is not closed yet.
-struct Open {
-    at: SourceSpan,
+struct OpenCollection {
+    span: SourceSpan,
     anchor: usize,
     tag: Tag,
-    /// Bytes of the tree before it.
-    before: usize,
+    /// The size of the tree when this collection was opened.
+    bytes_before: usize,
     /// The height of its subtree, including itself.
     height: usize,
-    inner: Inner,
+    children: Children,
 }
 
-enum Inner {
+enum Children {
     List(Vec<Node>),
     Map {
         entries: Vec<Entry>,
-        /// Their keys.
+        /// The keys of `entries`, which detect duplicates.
         names: BTreeSet<String>,
+        /// The values of merge keys (`<<`).
         merged: Vec<Node>,
         /// The key whose value comes next, and whether it was unquoted.
         key: Option<(String, SourceSpan, bool)>,
@@ -224,72 +262,77 @@ struct Anchored {
     height: usize,
 }
 
-struct Tree {
-    open: Vec<Open>,
+struct TreeBuilder {
+    open: Vec<OpenCollection>,
     anchors: BTreeMap<usize, Anchored>,
-    /// The size of the tree plus the copies kept for anchors.
+    /// The size of the tree.
     bytes: usize,
-    copied: usize,
+    /// The size of the copies that are kept for anchors.
+    anchor_bytes: usize,
     documents: Vec<Node>,
 }
 
-impl Tree {
+impl TreeBuilder {
     /// Reads the text up to its first syntax error, which it returns. `offsets` maps its characters to positions.
     fn read(&mut self, text: &str, offsets: &[usize], file: usize) -> Result<Option<ScanError>, ImportError> {
         let offset = |marker: &Marker| offsets[marker.index().min(offsets.len() - 1)];
         let mut parser = Parser::new_from_str(text).keep_tags(true);
         while let Some(event) = parser.next_event() {
             match event {
-                Ok((event, span)) => {
-                    self.handle(event, SourceSpan { file, start: offset(&span.start), end: offset(&span.end) })?
-                }
+                Ok((event, event_span)) => self.handle(
+                    event,
+                    SourceSpan { file, start: offset(&event_span.start), end: offset(&event_span.end) },
+                )?,
                 Err(error) => return Ok(Some(error)),
             }
         }
         Ok(None)
     }
 
-    fn handle(&mut self, event: Event<'_>, at: SourceSpan) -> Result<(), ImportError> {
-        let tag = |tag: &Option<std::borrow::Cow<'_, saphyr_parser::Tag>>| match tag.as_ref().map(|tag| &*tag.suffix) {
-            Some("reset") => Tag::Reset,
-            Some("override") => Tag::Override,
-            _ => Tag::None,
-        };
+    fn handle(&mut self, event: Event<'_>, span: SourceSpan) -> Result<(), ImportError> {
         match event {
-            Event::Scalar(text, style, anchor, written) => {
+            Event::Scalar(text, style, anchor, yaml_tag) => {
                 let is_plain = style == ScalarStyle::Plain;
                 let is_null = is_plain && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
-                self.grow(NODE_BYTES + text.len(), at)?;
+                self.grow(NODE_BYTES + text.len(), span)?;
                 let bytes = NODE_BYTES + text.len();
                 let value = if is_null { Value::Null } else { Value::Text(Text::literal(text.into_owned())) };
-                let node = Node { at, value, tag: tag(&written) };
-                self.finish(node, anchor, bytes, 0, is_plain)
+                let node = Node { span, value, tag: parse_tag(yaml_tag.as_deref()) };
+                self.add_node(node, anchor, bytes, 0, is_plain)
             }
             Event::Alias(id) => {
                 let Some(Anchored { node, bytes, height }) = self.anchors.get(&id) else {
                     let message = "this alias refers to a node that contains it";
-                    return Err(ImportError::new(at, Kind::Value, message, Some("refer to another anchor")));
+                    return Err(ImportError::new(span, Kind::Value, message, Some("refer to another anchor")));
                 };
-                let (bytes, height, node) = (*bytes, *height, node.clone());
-                self.grow(bytes, at)?;
-                self.finish(node, 0, bytes, height, false)
+                let bytes = *bytes;
+                let height = *height;
+                let node = node.clone();
+                self.grow(bytes, span)?;
+                self.add_node(node, 0, bytes, height, false)
             }
-            Event::SequenceStart(anchor, written) => self.begin(at, anchor, tag(&written), Inner::List(Vec::new())),
-            Event::MappingStart(anchor, written) => {
-                let inner = Inner::Map { entries: Vec::new(), names: BTreeSet::new(), merged: Vec::new(), key: None };
-                self.begin(at, anchor, tag(&written), inner)
+            Event::SequenceStart(anchor, yaml_tag) => {
+                self.open_collection(span, anchor, parse_tag(yaml_tag.as_deref()), Children::List(Vec::new()))
+            }
+            Event::MappingStart(anchor, yaml_tag) => {
+                let children =
+                    Children::Map { entries: Vec::new(), names: BTreeSet::new(), merged: Vec::new(), key: None };
+                self.open_collection(span, anchor, parse_tag(yaml_tag.as_deref()), children)
             }
             Event::SequenceEnd | Event::MappingEnd => {
-                let Some(Open { at: start, anchor, tag, before, height, inner }) = self.open.pop() else {
+                let Some(OpenCollection { span: start, anchor, tag, bytes_before, height, children }) = self.open.pop()
+                else {
                     return Ok(());
                 };
-                let value = match inner {
-                    Inner::List(items) => Value::List(items),
-                    Inner::Map { entries, names, merged, .. } => Value::Map(with_merged(entries, names, merged)?),
+                let value = match children {
+                    Children::List(items) => Value::List(items),
+                    Children::Map { entries, names, merged, .. } => {
+                        Value::Map(apply_merge_keys(entries, names, merged)?)
+                    }
                 };
                 // Use the start, because messages show the first line and the parser ends a block after its last line.
-                let node = Node { at: start, value, tag };
-                self.finish(node, anchor, self.bytes - before, height + 1, false)
+                let node = Node { span: start, value, tag };
+                self.add_node(node, anchor, self.bytes - bytes_before, height + 1, false)
             }
             Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentStart(_) | Event::DocumentEnd => {
                 Ok(())
@@ -297,12 +340,13 @@ impl Tree {
         }
     }
 
-    fn grow(&mut self, bytes: usize, at: SourceSpan) -> Result<(), ImportError> {
+    /// Adds to the size of the tree, and fails if that exceeds the limit.
+    fn grow(&mut self, bytes: usize, span: SourceSpan) -> Result<(), ImportError> {
         self.bytes += bytes;
-        if self.bytes + self.copied > EXPANDED_BYTES_MAX {
+        if self.bytes + self.anchor_bytes > EXPANDED_BYTES_MAX {
             let message = "this file is too large after expanding its aliases (`*name`)";
             return Err(ImportError::new(
-                at,
+                span,
                 Kind::Size,
                 message,
                 Some("check that this is a Compose file; they rarely need many aliases"),
@@ -311,18 +355,24 @@ impl Tree {
         Ok(())
     }
 
-    fn begin(&mut self, at: SourceSpan, anchor: usize, tag: Tag, inner: Inner) -> Result<(), ImportError> {
-        let before = self.bytes;
-        self.grow(NODE_BYTES, at)?;
+    fn open_collection(
+        &mut self,
+        span: SourceSpan,
+        anchor: usize,
+        tag: Tag,
+        children: Children,
+    ) -> Result<(), ImportError> {
+        let bytes_before = self.bytes;
+        self.grow(NODE_BYTES, span)?;
         if self.open.len() >= NESTING_MAX {
-            return Err(too_deep(at));
+            return Err(too_deep(span));
         }
-        self.open.push(Open { at, anchor, tag, before, height: 0, inner });
+        self.open.push(OpenCollection { span, anchor, tag, bytes_before, height: 0, children });
         Ok(())
     }
 
-    /// Puts a complete node where it belongs.
-    fn finish(
+    /// Adds a complete node to the innermost open collection, or as a document. `anchor` is 0 if the node has none.
+    fn add_node(
         &mut self,
         node: Node,
         anchor: usize,
@@ -331,39 +381,44 @@ impl Tree {
         is_plain: bool,
     ) -> Result<(), ImportError> {
         if self.open.len() + height > NESTING_MAX {
-            return Err(too_deep(node.at));
+            return Err(too_deep(node.span));
         }
+
         if anchor != 0 {
-            self.copied += bytes;
-            self.grow(0, node.at)?;
+            self.anchor_bytes += bytes;
+            self.grow(0, node.span)?;
             self.anchors.insert(anchor, Anchored { node: node.clone(), bytes, height });
         }
+
         let Some(open) = self.open.last_mut() else {
             self.documents.push(node);
             return Ok(());
         };
         open.height = open.height.max(height);
-        let length = match &open.inner {
-            Inner::List(items) => items.len(),
-            Inner::Map { entries, .. } => entries.len(),
+
+        let length = match &open.children {
+            Children::List(items) => items.len(),
+            Children::Map { entries, .. } => entries.len(),
         };
+
         if length >= ENTRIES_MAX {
             let message = format!("a list or a mapping can have at most {ENTRIES_MAX} entries");
-            return Err(ImportError::new(node.at, Kind::Size, message, None));
+            return Err(ImportError::new(node.span, Kind::Size, message, None));
         }
-        match &mut open.inner {
-            Inner::List(items) => items.push(node),
-            Inner::Map { entries, names, merged, key } => match key.take() {
+
+        match &mut open.children {
+            Children::List(items) => items.push(node),
+            Children::Map { entries, names, merged, key } => match key.take() {
                 None => {
                     let text = match &node.value {
                         Value::Null => String::new(),
-                        Value::Text(text) => text.flat(),
+                        Value::Text(text) => text.expanded(),
                         Value::List(_) | Value::Map(_) => {
                             let message = format!("a key must be a string, not {}", node.kind());
-                            return Err(ImportError::new(node.at, Kind::Type, message, None));
+                            return Err(ImportError::new(node.span, Kind::Type, message, None));
                         }
                     };
-                    *key = Some((text, node.at, is_plain));
+                    *key = Some((text, node.span, is_plain));
                 }
                 Some((name, _, true)) if name == "<<" => match node.value {
                     Value::Map(_) => merged.push(node),
@@ -371,42 +426,56 @@ impl Tree {
                     Value::Null => {}
                     Value::Text(_) => {
                         let hint = "write `<<: *name`, and put the anchor `&name` on the mapping";
-                        return Err(ImportError::new(node.at, Kind::Type, "only a mapping can be merged", Some(hint)));
+                        return Err(ImportError::new(
+                            node.span,
+                            Kind::Type,
+                            "only a mapping can be merged",
+                            Some(hint),
+                        ));
                     }
                 },
-                Some((name, key_at, _)) => {
+                Some((name, key_span, _)) => {
                     if !names.insert(name.clone()) {
                         let message = format!("`{}` is given twice", crate::problem::printable(&name));
-                        return Err(ImportError::new(key_at, Kind::Conflict, message, Some("keep one of them")));
+                        return Err(ImportError::new(key_span, Kind::Conflict, message, Some("keep one of them")));
                     }
-                    entries.push(Entry { key: name, key_at, node });
+                    entries.push(Entry { key: name, key_span, node });
                 }
             },
         }
+
         Ok(())
     }
 }
 
-fn too_deep(at: SourceSpan) -> ImportError {
+fn parse_tag(tag: Option<&saphyr_parser::Tag>) -> Tag {
+    match tag.map(|tag| &*tag.suffix) {
+        Some("reset") => Tag::Reset,
+        Some("override") => Tag::Override,
+        _ => Tag::None,
+    }
+}
+
+fn too_deep(span: SourceSpan) -> ImportError {
     ImportError::new(
-        at,
+        span,
         Kind::Size,
         format!("nested more than {NESTING_MAX} levels deep"),
         Some("check the indentation"),
     )
 }
 
-/// Keys of the mapping itself win; of merged mappings, the first that has the key.
-fn with_merged(
+/// Applies merge keys. The mapping's own keys take precedence, followed by the merged mappings in their order.
+fn apply_merge_keys(
     mut entries: Vec<Entry>,
     mut names: BTreeSet<String>,
     merged: Vec<Node>,
 ) -> Result<Vec<Entry>, ImportError> {
     for node in merged {
-        let Value::Map(more) = node.value else {
-            return Err(ImportError::new(node.at, Kind::Type, "only a mapping can be merged", None));
+        let Value::Map(merged_entries) = node.value else {
+            return Err(ImportError::new(node.span, Kind::Type, "only a mapping can be merged", None));
         };
-        for entry in more {
+        for entry in merged_entries {
             if names.insert(entry.key.clone()) {
                 entries.push(entry);
             }

@@ -1,5 +1,5 @@
-//! Compares substitution, dotenv parsing, commands, ports, volumes and merging with `docker-compose config` on generated
-//! projects. `cargo xtask long compose` runs it.
+//! Compares substitution, dotenv parsing, commands, ports, volumes and merging with `docker-compose config` on
+//! generated projects. `cargo xtask long compose` runs it.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
@@ -52,99 +52,119 @@ const PORTS: [&str; 6] =
 const VOLUMES: [&str; 6] = ["one:/a", "two:/a:ro", "one2:/b:z,ro", "/srv/x:/b:rw", "/srv/y:/c/", "two2:/d:ro,z"];
 
 /// The service `a` according to Compose, or `None` if it refuses the project.
-fn their_service(program: &str, directory: &Path) -> Option<serde_json::Value> {
-    let mut command = Command::new(program);
+fn compose_service(binary: &str, directory: &Path) -> Option<serde_json::Value> {
+    let mut command = Command::new(binary);
     let output = command.env_clear().current_dir(directory).args(["config", "--format", "json"]).output().unwrap();
     let project = output.status.success().then(|| serde_json::from_slice::<serde_json::Value>(&output.stdout));
     Some(project?.unwrap()["services"]["a"].clone())
 }
 
 /// The value of `OUT` according to Compose.
-fn theirs(program: &str, directory: &Path) -> Option<String> {
+fn compose_value(binary: &str, directory: &Path) -> Option<String> {
     // The output is itself a Compose file, so it escapes dollar signs.
-    Some(their_service(program, directory)?["environment"]["OUT"].as_str().unwrap().replace("$$", "$"))
+    Some(compose_service(binary, directory)?["environment"]["OUT"].as_str().unwrap().replace("$$", "$"))
 }
 
-fn ours(text: &str, directory: &Path) -> Option<String> {
+fn imported_value(text: &str, directory: &Path) -> Option<String> {
     let files = support::Directory { path: directory.to_owned(), name: "shop".to_owned() };
-    let file: toml::Table = support::read(text, &files).ok()?.text.parse().unwrap();
+    let file: toml::Table = support::import_text(text, &files).ok()?.text.parse().unwrap();
     Some(file["service"][0]["env"]["OUT"].as_str().unwrap().replace("$${", "${"))
 }
 
 /// The arguments, the public ports and the mounts of a service.
 type Settings = (Vec<String>, BTreeSet<String>, BTreeSet<String>);
 
-fn their_settings(service: &serde_json::Value) -> Settings {
-    let items = |key: &str| service[key].as_array().cloned().unwrap_or_default().into_iter();
-    let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
-    let ports = items("ports").filter(|port| port["host_ip"] != "127.0.0.1");
-    let ports = ports.map(|it| format!("{}/{} {}", text(&it["published"]), text(&it["protocol"]), it["target"]));
-    let mounts = items("volumes").map(|it| {
-        format!("{} {} {}", text(&it["source"]), text(&it["target"]).trim_end_matches('/'), it["read_only"] == true)
-    });
-    (items("command").map(|word| text(&word)).collect(), ports.collect(), mounts.collect())
+fn json_string(value: &serde_json::Value) -> String {
+    value.as_str().unwrap().to_owned()
 }
 
-fn our_settings(text: &str) -> Option<Settings> {
-    let text = support::read(text, &support::Texts::default()).ok()?.text;
+fn compose_settings(service: &serde_json::Value) -> Settings {
+    let items = |key: &str| service[key].as_array().cloned().unwrap_or_default().into_iter();
+
+    let ports = items("ports").filter(|port| port["host_ip"] != "127.0.0.1");
+    let ports = ports.map(|entry| {
+        format!("{}/{} {}", json_string(&entry["published"]), json_string(&entry["protocol"]), entry["target"])
+    });
+
+    let mounts = items("volumes").map(|entry| {
+        format!(
+            "{} {} {}",
+            json_string(&entry["source"]),
+            json_string(&entry["target"]).trim_end_matches('/'),
+            entry["read_only"] == true
+        )
+    });
+
+    (items("command").map(|word| json_string(&word)).collect(), ports.collect(), mounts.collect())
+}
+
+fn imported_settings(text: &str) -> Option<Settings> {
+    let text = support::import_text(text, &support::MemoryFiles::default()).ok()?.text;
     let file = orca_config::toml::SourceFile { name: "service.toml".to_owned(), text };
     let mut project = orca_config::toml::project(&file, &"p".parse().unwrap()).unwrap();
     let service = project.services.pop_first().unwrap().1;
     let ports = service.expose.iter().map(|(port, exposure)| format!("{port} {}", exposure.to));
-    let mounts = service.volumes.iter().map(|it| match &it.source {
-        VolumeSource::Named(name) => format!("{name} {} {}", it.path, it.read_only),
-        VolumeSource::Host(host) => format!("{host} {} {}", it.path, it.read_only),
+    let mounts = service.volumes.iter().map(|volume| match &volume.source {
+        VolumeSource::Named(name) => format!("{name} {} {}", volume.path, volume.read_only),
+        VolumeSource::Host(host) => format!("{host} {} {}", volume.path, volume.read_only),
     });
     Some((service.command.clone(), ports.collect(), mounts.collect()))
 }
 
+/// Generates a Compose document with a command, ports and volumes.
+fn document() -> impl Strategy<Value = String> {
+    let words = prop::collection::vec(prop::sample::select(WORDS.to_vec()), 0..5);
+    let lists = (prop::sample::subsequence(PORTS.to_vec(), 0..2), prop::sample::subsequence(VOLUMES.to_vec(), 0..2));
+    (words, lists).prop_map(|(words, (ports, volumes))| {
+        let command = format!("run {}", words.concat());
+        let service = serde_json::json!({ "image": "a", "command": command, "ports": ports, "volumes": volumes });
+        format!("name: shop\nvolumes: {{one: {{}}, two: {{}}, one2: {{}}, two2: {{}}}}\nservices:\n  a: {service}\n")
+    })
+}
+
 #[test]
 fn commands_ports_and_volumes_of_merged_documents_are_those_of_compose() {
-    let program = std::env::var("ORCA_TEST_COMPOSE").expect("ORCA_TEST_COMPOSE is the path of docker-compose");
-    let place = tempfile::tempdir().unwrap();
-    let document = || {
-        let words = prop::collection::vec(prop::sample::select(WORDS.to_vec()), 0..5);
-        let lists =
-            (prop::sample::subsequence(PORTS.to_vec(), 0..2), prop::sample::subsequence(VOLUMES.to_vec(), 0..2));
-        (words, lists).prop_map(|(words, (ports, volumes))| {
-            let command = format!("run {}", words.concat());
-            let service = serde_json::json!({ "image": "a", "command": command, "ports": ports, "volumes": volumes });
-            format!(
-                "name: shop\nvolumes: {{one: {{}}, two: {{}}, one2: {{}}, two2: {{}}}}\nservices:\n  a: {service}\n"
-            )
-        })
-    };
+    let binary = std::env::var("ORCA_TEST_COMPOSE").expect("ORCA_TEST_COMPOSE is the path of docker-compose");
+    let directory = tempfile::tempdir().unwrap();
+
     let config = Config { cases: 300, failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..Config::default() };
-    let result = TestRunner::new(config).run(&(document(), document()), |(base, over)| {
-        let text = format!("{base}---\n{over}");
-        fs::write(place.path().join("compose.yaml"), &text).unwrap();
-        prop_assert_eq!(our_settings(&text), their_service(&program, place.path()).as_ref().map(their_settings));
+    let result = TestRunner::new(config).run(&(document(), document()), |(base, overlay)| {
+        let text = format!("{base}---\n{overlay}");
+        fs::write(directory.path().join("compose.yaml"), &text).unwrap();
+        prop_assert_eq!(
+            imported_settings(&text),
+            compose_service(&binary, directory.path()).as_ref().map(compose_settings)
+        );
         Ok(())
     });
+
     result.unwrap();
 }
 
 #[test]
 fn values_are_those_of_compose() {
-    let program = std::env::var("ORCA_TEST_COMPOSE").expect("ORCA_TEST_COMPOSE is the path of docker-compose");
-    let place = tempfile::tempdir().unwrap();
+    let binary = std::env::var("ORCA_TEST_COMPOSE").expect("ORCA_TEST_COMPOSE is the path of docker-compose");
+    let directory = tempfile::tempdir().unwrap();
     let value = prop::collection::vec(prop::sample::select(PIECES.to_vec()), 0..5).prop_map(|pieces| pieces.concat());
     let quote = prop::sample::select(vec!["", "'", "\""]);
     let line_end = prop::sample::select(vec!["\n", "\r\n"]);
     let config = Config { cases: 1000, failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..Config::default() };
+
     let result =
         TestRunner::new(config).run(&(value, quote, line_end, any::<bool>()), |(value, quote, end, is_dotenv)| {
-            let (line, written) = if is_dotenv {
+            let (line, yaml_value) = if is_dotenv {
                 (format!("V={quote}{value}{quote}"), "${V}".to_owned())
             } else {
                 (String::new(), value)
             };
-            let written = serde_json::to_string(&written).unwrap();
-            let text = format!("name: shop\nservices:\n  a:\n    image: a\n    environment:\n      OUT: {written}\n");
-            fs::write(place.path().join(".env"), format!("SET=set{end}EMPTY={end}{line}{end}")).unwrap();
-            fs::write(place.path().join("compose.yaml"), &text).unwrap();
-            prop_assert_eq!(ours(&text, place.path()), theirs(&program, place.path()));
+            let yaml_value = serde_json::to_string(&yaml_value).unwrap();
+            let text =
+                format!("name: shop\nservices:\n  a:\n    image: a\n    environment:\n      OUT: {yaml_value}\n");
+            fs::write(directory.path().join(".env"), format!("SET=set{end}EMPTY={end}{line}{end}")).unwrap();
+            fs::write(directory.path().join("compose.yaml"), &text).unwrap();
+            prop_assert_eq!(imported_value(&text, directory.path()), compose_value(&binary, directory.path()));
             Ok(())
         });
+
     result.unwrap();
 }

@@ -4,7 +4,7 @@ use orca_config::toml::Kind;
 
 use super::Converter;
 use crate::keys::Section;
-use crate::load::{join, written};
+use crate::load::{format_path, join};
 use crate::problem::printable;
 use crate::reader::{Fields, Weight};
 use crate::secret::{is_secret, is_secret_part};
@@ -13,12 +13,12 @@ use crate::write::{Item, Table};
 use crate::yaml::{Entry, Node, Text, Value};
 
 impl Converter<'_> {
-    pub(super) fn build(&mut self, entry: &Entry, key: &str, service: &str) -> Table {
-        let mut fields = Fields::of(&entry.node, Section::Build, key, self.report);
+    pub(super) fn convert_build(&mut self, entry: &Entry, key: &str, service: &str) -> Table {
+        let mut fields = Fields::new(&entry.node, Section::Build, key, self.report);
         let mut table = Table::default();
-        let context = fields.word("context", self.report).unwrap_or_default();
+        let context = fields.string("context", self.report).unwrap_or_default();
         if context.contains("://") || context.starts_with("git@") {
-            // `URL#BRANCH:DIRECTORY`
+            // A Git context has the form `URL#BRANCH:DIRECTORY`.
             let (url, fragment) = context.split_once('#').unwrap_or((&context, ""));
             let (branch, path) = fragment.split_once(':').unwrap_or((fragment, ""));
             for (name, value) in [("repo", url), ("branch", branch), ("path", path)] {
@@ -28,35 +28,40 @@ impl Converter<'_> {
             }
             if branch.is_empty() {
                 let text = "the branch `main` is built: for another, append `#BRANCH` to the URL";
-                self.report.note(Weight::Changed, &fields.key("context"), entry.key_at, text);
+                self.report.note(Weight::Changed, &fields.key("context"), entry.key_span, text);
             }
         } else {
             // The context is relative to the file that specifies it.
-            let at = entry.node.get("context").map_or(entry.node.at, |node| node.at);
-            let path = match join(self.mounts.directory(at), &context) {
+            let span = entry.node.get("context").map_or(entry.node.span, |node| node.span);
+            let path = match join(self.mounts.directory(span), &context) {
                 path if path.is_empty() => ".".to_owned(),
                 path if path.starts_with('~') => self.mounts.files.absolute(&path),
-                path => written(&path),
+                path => format_path(&path),
             };
             table.set("path", Item::text(path));
         }
+
         for name in ["dockerfile", "target"] {
-            if let Some(word) = fields.word(name, self.report) {
-                table.set(name, Item::text(word));
+            if let Some(value) = fields.string(name, self.report) {
+                table.set(name, Item::text(value));
             }
         }
+
         if let Some(inline) = fields.take("dockerfile_inline") {
-            // Omitting it would build another Dockerfile.
+            // This is an error and not a note, because omitting the key would build another Dockerfile.
             let hint = "save it as a file, and name that in `dockerfile`";
-            self.report.fault(inline.key_at, Kind::Value, "`dockerfile_inline` is not supported", Some(hint));
+            self.report.error(inline.key_span, Kind::Value, "`dockerfile_inline` is not supported", Some(hint));
         }
+
         let args = fields.take("args").map(|args| self.build_args(&args.node, &fields.key("args")));
-        let secrets = fields.take("secrets").map(|it| self.build_secrets(&it.node, &fields.key("secrets"), service));
+        let secrets =
+            fields.take("secrets").map(|entry| self.build_secrets(&entry.node, &fields.key("secrets"), service));
         for (name, entries) in [("args", args), ("secrets", secrets)] {
             if let Some(entries) = entries.filter(|entries| !entries.is_empty()) {
                 table.set(name, Item::Table(entries));
             }
         }
+
         fields.finish(self.report);
         table
     }
@@ -66,10 +71,11 @@ impl Converter<'_> {
             self.report.expected(args, "a mapping or a list of strings");
             return Vec::new();
         };
+
         let mut converted = Vec::new();
-        for Entry { key: name, key_at, node } in entries {
+        for Entry { key: name, key_span, node } in entries {
             let value = match &node.value {
-                Value::Text(text) => Some(text.flat()),
+                Value::Text(text) => Some(text.expanded()),
                 // As in Compose, the Dockerfile's default applies if the variable is not set.
                 Value::Null => (self.variable)(name),
                 Value::List(_) | Value::Map(_) => {
@@ -77,6 +83,7 @@ impl Converter<'_> {
                     None
                 }
             };
+
             let Some(value) = value else { continue };
             let has_secret = is_secret(name) || node.text().is_some_and(|text| text.parts.iter().any(is_secret_part));
             if has_secret && !value.is_empty() {
@@ -84,10 +91,12 @@ impl Converter<'_> {
                     "`{}` is stored in plain text, in the service and in its image: use the build's `secrets` for a secret",
                     printable(name)
                 );
-                self.report.note(Weight::ToDo, key, *key_at, text);
+                self.report.note(Weight::ToDo, key, *key_span, text);
             }
+
             converted.push((name.clone(), Item::text(value)));
         }
+
         converted
     }
 
@@ -96,23 +105,26 @@ impl Converter<'_> {
             self.report.expected(secrets, "a list");
             return Vec::new();
         };
+
         let mut converted = Vec::new();
         for item in items {
-            let word = |name: &str| item.get(name).and_then(Node::text).map(Text::flat);
-            let source = item.text().map(Text::flat).or_else(|| word("source")).unwrap_or_default();
+            let source = item.text().map(Text::expanded).or_else(|| item.get_string("source")).unwrap_or_default();
             let Some(Source::Secret(name, value)) = self.mounts.secrets.get(&source) else {
                 let message = "this name is not defined in the top-level `secrets`";
-                self.report.fault(item.at, Kind::Missing, message, Some("define it there"));
+                self.report.error(item.span, Kind::Missing, message, Some("define it there"));
                 continue;
             };
-            let reference = self.secrets.refer(name, value.as_deref(), service);
+            let reference = self.secrets.reference(name, value.as_deref(), service);
             self.mounts.unused.remove(&format!("secrets.{source}"));
-            for option in item.map().unwrap_or_default().iter().filter(|it| it.key != "source" && it.key != "target") {
+            for option in
+                item.map().unwrap_or_default().iter().filter(|entry| entry.key != "source" && entry.key != "target")
+            {
                 let text = format!("`{}` is ignored: set it in the Dockerfile's `--mount`", printable(&option.key));
-                self.report.note(Weight::Changed, key, option.key_at, text);
+                self.report.note(Weight::Changed, key, option.key_span, text);
             }
-            converted.push((word("target").unwrap_or(source), Item::text(reference)));
+            converted.push((item.get_string("target").unwrap_or(source), Item::text(reference)));
         }
+
         converted
     }
 }

@@ -15,36 +15,40 @@ use crate::yaml::{Entry, Node, Text, Value};
 
 impl Converter<'_> {
     /// Converts the settings for starting and stopping the process.
-    pub(super) fn process(&mut self, fields: &mut Fields<'_>, name: &str, table: &mut Table) {
+    pub(super) fn convert_process(&mut self, fields: &mut Fields<'_>, name: &str, table: &mut Table) {
         for key in ["entrypoint", "command"] {
             if let Some(mut arguments) = self.arguments(fields, key, name) {
-                for_the_shell(&mut arguments);
+                unbrace_shell_variables(&mut arguments);
                 table.set(key, Item::texts(arguments));
             }
         }
+
         // The kernel accepts an underscore, but Orca does not. Other services resolve both spellings.
-        if let Some(hostname) = fields.word("hostname", self.report) {
+        if let Some(hostname) = fields.string("hostname", self.report) {
             table.set("hostname", Item::text(hostname.replace('_', "-")));
         }
+
         for key in ["user", "working_dir", "stop_signal"] {
-            if let Some(word) = fields.word(key, self.report) {
-                table.set(key, Item::text(word));
+            if let Some(value) = fields.string(key, self.report) {
+                table.set(key, Item::text(value));
             }
         }
+
         for key in ["init", "read_only"] {
-            if let Some(is) = fields.bool(key, self.report) {
-                table.set(key, Item::Bool(is));
+            if let Some(enabled) = fields.bool(key, self.report) {
+                table.set(key, Item::Bool(enabled));
             }
         }
+
         let Some(entry) = fields.take("pull_policy") else { return };
-        let policy = entry.node.text().map(Text::flat).unwrap_or_default();
+        let policy = entry.node.text().map(Text::expanded).unwrap_or_default();
         match policy.as_str() {
             "missing" | "if_not_present" => table.set("pull_policy", Item::text("missing")),
             "always" | "never" => table.set("pull_policy", Item::text(policy)),
             other => {
                 let text =
                     format!("`{}` is not supported: use `orca redeploy` to pull the image again", printable(other));
-                self.report.note(Weight::ToDo, &fields.key("pull_policy"), entry.key_at, text);
+                self.report.note(Weight::ToDo, &fields.key("pull_policy"), entry.key_span, text);
             }
         }
     }
@@ -54,134 +58,149 @@ impl Converter<'_> {
         let entry = fields.take(key)?;
         match &entry.node.value {
             Value::Text(text) => {
-                let line = self.secrets.of_argument(text, name);
+                let line = self.secrets.convert_argument(text, name);
                 let words = split_words(&line);
                 if words.is_none() {
                     let hint = "write it as a list: [\"sh\", \"-c\", \"...\"]";
-                    self.report.fault(
-                        entry.node.at,
+                    self.report.error(
+                        entry.node.span,
                         Kind::Value,
                         "a quote in this command is never closed",
                         Some(hint),
                     );
                 }
+
                 let (words, rest) = words?;
                 if !rest.is_empty() {
                     let text = "as in Compose, the command ends at the first `;`, `&`, `|`, `<` or `>`: to use them, \
                          run it with `sh -c`";
-                    self.report.note(Weight::ToDo, &fields.key(key), entry.node.at, text);
+                    self.report.note(Weight::ToDo, &fields.key(key), entry.node.span, text);
                 }
                 Some(words)
             }
             _ => {
                 let texts = fields.texts(key, self.report);
-                Some(texts.into_iter().map(|(text, _)| self.secrets.of_argument(text, name)).collect())
+                Some(texts.into_iter().map(|(text, _)| self.secrets.convert_argument(text, name)).collect())
             }
         }
     }
 
     /// Converts the container options other than the process settings.
-    pub(super) fn container(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
+    pub(super) fn convert_container(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
         let tmpfs = fields.texts("tmpfs", self.report);
         if !tmpfs.is_empty() {
-            table.set("tmpfs", Item::texts(tmpfs.iter().map(|(text, _)| text.flat())));
+            table.set("tmpfs", Item::texts(tmpfs.iter().map(|(text, _)| text.expanded())));
         }
+
         if let Some(size) = fields.parse("shm_size", self.report, "a size such as 64m", bytes) {
             table.set("shm_size", memory(size));
         }
+
         if let Some(entry) = fields.take("ulimits") {
-            let limits = self.ulimits(entry);
+            let limits = self.convert_ulimits(entry);
             table.set("ulimits", Item::Table(limits));
         }
-        for (key, separator) in [("extra_hosts", "address"), ("labels", "value")] {
+
+        for (key, value_kind) in [("extra_hosts", "address"), ("labels", "value")] {
             let Some(entry) = fields.take(key) else { continue };
             let path = fields.key(key);
-            let mut pairs = self.pairs(entry, &path, separator);
-            let all = pairs.len();
+            let mut pairs = self.convert_mapping(entry, &path, value_kind);
+            let original_count = pairs.len();
             pairs.retain(|(name, _)| !name.starts_with("traefik."));
-            if pairs.len() < all {
+            if pairs.len() < original_count {
                 let text = "Orca's proxy replaces Traefik: HTTP routers become `domain` and `routes`, and the labels \
                      are removed";
-                self.report.note(Weight::Changed, &path, entry.key_at, text);
+                self.report.note(Weight::Changed, &path, entry.key_span, text);
             }
             if !pairs.is_empty() {
                 table.set_table(if key == "labels" { "labels" } else { "extra_hosts" }, pairs);
             }
         }
-        self.logging(fields, table);
+
+        self.convert_logging(fields, table);
     }
 
-    fn pairs(&mut self, entry: &Entry, path: &str, what: &str) -> Vec<(String, Item)> {
+    /// Converts a mapping of strings. `value_kind` names the values in an error message.
+    fn convert_mapping(&mut self, entry: &Entry, path: &str, value_kind: &str) -> Vec<(String, Item)> {
         let Some(entries) = entry.node.map() else {
             self.report.expected(&entry.node, "a mapping");
             return Vec::new();
         };
+
         let mut pairs = Vec::new();
         for Entry { key, node, .. } in entries {
             let text = match &node.value {
-                Value::Text(text) => text.flat(),
+                Value::Text(text) => text.expanded(),
                 Value::Null => String::new(),
                 Value::List(_) | Value::Map(_) => {
-                    self.report.expected(node, &format!("a {what}"));
+                    self.report.expected(node, &format!("a {value_kind}"));
                     continue;
                 }
             };
             if node.text().is_some_and(|text| text.parts.iter().any(is_secret_part)) {
                 let text = "a secret appears here in plain text: service.toml does not support secret \
                          references in this key";
-                self.report.note(Weight::ToDo, path, node.at, text);
+                self.report.note(Weight::ToDo, path, node.span, text);
             }
             pairs.push((key.clone(), Item::text(text)));
         }
+
         pairs
     }
 
-    fn ulimits(&mut self, entry: &Entry) -> Vec<(String, Item)> {
+    fn convert_ulimits(&mut self, entry: &Entry) -> Vec<(String, Item)> {
         let Some(entries) = entry.node.map() else {
             self.report.expected(&entry.node, "a mapping");
             return Vec::new();
         };
+
         let mut limits = Vec::new();
         for Entry { key, node, .. } in entries {
-            let mut limit = |node: &Node| -> Option<Item> {
-                let text = node.text().map(Text::flat).unwrap_or_default();
-                let item = match text.trim() {
-                    // The maximum number of open files that both the kernel and Orca allow.
-                    "-1" | "unlimited" if key == "nofile" => Some(Item::Integer(1 << 20)),
-                    "-1" | "unlimited" => Some(Item::Integer(u32::MAX.into())),
-                    number => number.parse().ok().map(Item::Integer),
-                };
-                if item.is_none() {
-                    self.report.fault(node.at, Kind::Value, "expected a number for this limit", None);
-                }
-                item
-            };
             let item = match node.map() {
-                None => limit(node),
-                Some(both) => {
-                    let both: Vec<(String, Item)> =
-                        both.iter().filter_map(|entry| Some((entry.key.clone(), limit(&entry.node)?))).collect();
-                    Some(Item::Table(both))
+                None => self.parse_ulimit(key, node),
+                Some(soft_and_hard) => {
+                    let soft_and_hard: Vec<(String, Item)> = soft_and_hard
+                        .iter()
+                        .filter_map(|entry| Some((entry.key.clone(), self.parse_ulimit(key, &entry.node)?)))
+                        .collect();
+                    Some(Item::Table(soft_and_hard))
                 }
             };
             limits.extend(item.map(|item| (key.clone(), item)));
         }
+
         limits
     }
 
-    fn logging(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
-        let Some(entry) = fields.take("logging") else { return };
-        let mut logging = Fields::of(&entry.node, Section::Logging, &fields.key("logging"), self.report);
-        let driver = logging.word("driver", self.report);
-        if let Some(driver) = driver.filter(|driver| !matches!(driver.as_str(), "json-file" | "local")) {
-            let why = Section::Logging.key("driver").map_or("", |key| key.remark);
-            let text = format!("`{}`: {why}", printable(&driver));
-            self.report.note(Weight::ToDo, &logging.key("driver"), entry.key_at, text);
+    fn parse_ulimit(&mut self, name: &str, node: &Node) -> Option<Item> {
+        let text = node.text().map(Text::expanded).unwrap_or_default();
+        let item = match text.trim() {
+            // This is the maximum number of open files that both the kernel and Orca allow.
+            "-1" | "unlimited" if name == "nofile" => Some(Item::Integer(1 << 20)),
+            "-1" | "unlimited" => Some(Item::Integer(u32::MAX.into())),
+            number => number.parse().ok().map(Item::Integer),
+        };
+
+        if item.is_none() {
+            self.report.error(node.span, Kind::Value, "expected a number for this limit", None);
         }
+        item
+    }
+
+    fn convert_logging(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
+        let Some(entry) = fields.take("logging") else { return };
+        let mut logging = Fields::new(&entry.node, Section::Logging, &fields.key("logging"), self.report);
+        let driver = logging.string("driver", self.report);
+        if let Some(driver) = driver.filter(|driver| !matches!(driver.as_str(), "json-file" | "local")) {
+            let remark = Section::Logging.key("driver").map_or("", |key| key.remark);
+            let text = format!("`{}`: {remark}", printable(&driver));
+            self.report.note(Weight::ToDo, &logging.key("driver"), entry.key_span, text);
+        }
+
         let mut log = Vec::new();
         if let Some(options) = logging.take("options") {
-            for Entry { key, key_at, node } in options.node.map().unwrap_or_default() {
-                let text = node.text().map(Text::flat).unwrap_or_default();
+            for Entry { key, key_span, node } in options.node.map().unwrap_or_default() {
+                let text = node.text().map(Text::expanded).unwrap_or_default();
                 let item = match key.as_str() {
                     "max-size" => bytes(&text).map(|size| ("max_size", memory(size))),
                     "max-file" => text.parse().ok().map(|count| ("max_files", Item::Integer(count))),
@@ -191,11 +210,12 @@ impl Converter<'_> {
                     Some((name, item)) => log.push((name.to_owned(), item)),
                     None => {
                         let text = "not imported: only the size and number of log files can be set";
-                        self.report.note(Weight::ToDo, &format!("{}.{key}", logging.key("options")), *key_at, text);
+                        self.report.note(Weight::ToDo, &format!("{}.{key}", logging.key("options")), *key_span, text);
                     }
                 }
             }
         }
+
         logging.finish(self.report);
         if !log.is_empty() {
             table.set("log", Item::Table(log));
@@ -203,12 +223,11 @@ impl Converter<'_> {
     }
 
     /// Converts the privileges that only an admin can grant.
-    pub(super) fn privileges(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
+    pub(super) fn convert_privileges(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
         for key in ["cap_add", "cap_drop"] {
             let names = fields.texts(key, self.report);
             if !names.is_empty() {
-                let name = |text: &Text| text.flat().to_uppercase().trim_start_matches("CAP_").to_owned();
-                let names: Vec<String> = names.iter().map(|(text, _)| name(text)).collect();
+                let names: Vec<String> = names.iter().map(|(text, _)| capability_name(text)).collect();
                 if key == "cap_add" {
                     let special = names.iter().filter(|name| is_special(name));
                     self.mounts.allowances.extend(special.map(|name| format!("cap:{name}")));
@@ -216,20 +235,22 @@ impl Converter<'_> {
                 table.set(key, Item::texts(names));
             }
         }
+
         if fields.bool("privileged", self.report) == Some(true) {
             table.set("privileged", Item::Bool(true));
             self.mounts.allowances.insert("privileged".to_owned());
         }
+
         let Some(entry) = fields.take("network_mode") else { return };
         let key = fields.key("network_mode");
-        match entry.node.text().map(Text::flat).as_deref() {
+        match entry.node.text().map(Text::expanded).as_deref() {
             Some("host") => {
                 table.set("network", Item::text("host"));
                 self.mounts.allowances.insert("network".to_owned());
             }
             Some("bridge" | "default") => {
-                let why = Section::Service.key("networks").map_or("", |key| key.remark);
-                self.report.note(Weight::NotNeeded, &key, entry.key_at, why);
+                let remark = Section::Service.key("networks").map_or("", |key| key.remark);
+                self.report.note(Weight::NotNeeded, &key, entry.key_span, remark);
             }
             other => {
                 let mode = printable(other.unwrap_or_default());
@@ -237,66 +258,77 @@ impl Converter<'_> {
                     "`{mode}` is not supported: the service gets its own network namespace and is \
                          reachable by name"
                 );
-                self.report.note(Weight::ToDo, &key, entry.key_at, text);
+                self.report.note(Weight::ToDo, &key, entry.key_span, text);
             }
         }
     }
 
     /// Accounts for the keys that [`crate::names`] has read, and for the other network settings.
-    pub(super) fn networks(&mut self, fields: &mut Fields<'_>, service: &str, table: &mut Table) {
+    pub(super) fn convert_networks(&mut self, fields: &mut Fields<'_>, service: &str, table: &mut Table) {
         if let Some(aliases) = self.aliases.remove(service) {
             table.set("aliases", Item::texts(aliases));
         }
-        fields.word("container_name", self.report);
+
+        fields.string("container_name", self.report);
         let Some(entry) = fields.take("networks") else { return };
         let key = fields.key("networks");
         let Some(networks) = entry.node.map() else { return self.report.expected(&entry.node, "a list or a mapping") };
-        let why = Section::Service.key("networks").map_or("", |key| key.remark);
-        self.report.note(Weight::NotNeeded, &key, entry.key_at, why);
+        let remark = Section::Service.key("networks").map_or("", |key| key.remark);
+        self.report.note(Weight::NotNeeded, &key, entry.key_span, remark);
+
         for Entry { key: name, node, .. } in networks {
-            let mut network = Fields::of(node, Section::ServiceNetwork, &format!("{key}.{name}"), self.report);
+            let mut network = Fields::new(node, Section::ServiceNetwork, &format!("{key}.{name}"), self.report);
             network.texts("aliases", self.report);
             network.finish(self.report);
         }
     }
 
     /// Converts `devices` and `sysctls`.
-    pub(super) fn kernel(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
+    pub(super) fn convert_devices_and_sysctls(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
         if let Some(entry) = fields.take("devices") {
             let Value::List(items) = &entry.node.value else { return self.report.expected(&entry.node, "a list") };
             let mut devices = Vec::new();
             for item in items {
-                let parts =
-                    ["source", "target", "permissions"].map(|key| item.get(key).and_then(Node::text).map(Text::flat));
-                let text =
-                    item.text().map_or_else(|| parts.into_iter().flatten().collect::<Vec<_>>().join(":"), Text::flat);
+                let parts = ["source", "target", "permissions"].map(|key| item.get_string(key));
+                let text = item
+                    .text()
+                    .map_or_else(|| parts.into_iter().flatten().collect::<Vec<_>>().join(":"), Text::expanded);
                 let text = text.replace("/:", ":").trim_end_matches('/').to_owned();
                 if Device::of(&text).is_valid() {
                     self.mounts.allowances.insert(format!("device:{}", Device::of(&text).host));
                     devices.push(text);
                 } else {
                     let note = format!("`{}` is omitted: only paths below /dev can be mapped", printable(&text));
-                    self.report.note(Weight::ToDo, &fields.key("devices"), item.at, note);
+                    self.report.note(Weight::ToDo, &fields.key("devices"), item.span, note);
                 }
             }
+
             if !devices.is_empty() {
                 table.set("devices", Item::texts(devices));
             }
         }
+
         if let Some(entry) = fields.take("sysctls") {
-            let pairs = self.pairs(entry, &fields.key("sysctls"), "value");
+            let pairs = self.convert_mapping(entry, &fields.key("sysctls"), "value");
             self.mounts.allowances.extend(pairs.iter().map(|(name, _)| format!("sysctl:{name}")));
             table.set_table("sysctls", pairs);
         }
     }
 }
 
-/// Splits a command as Compose does, and returns the text from the first unquoted operator on. Unlike in a shell, `#` starts
-/// no comment, and `\n` and `\t` are control characters.
+fn capability_name(text: &Text) -> String {
+    text.expanded().to_uppercase().trim_start_matches("CAP_").to_owned()
+}
+
+/// Splits a command as Compose does, and returns the text from the first unquoted operator on. Unlike in a shell, `#`
+/// starts no comment, and `\n` and `\t` are control characters.
 fn split_words(line: &str) -> Option<(Vec<String>, &str)> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    let (mut chars, mut rest) = (line.char_indices(), "");
-    while let Some((at, c)) = chars.next() {
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
+    let mut chars = line.char_indices();
+    let mut rest = "";
+    while let Some((position, c)) = chars.next() {
         match (c, quote) {
             ('\\', None | Some('"')) => word.get_or_insert_default().push(match chars.next()?.1 {
                 'n' => '\n',
@@ -304,34 +336,39 @@ fn split_words(line: &str) -> Option<(Vec<String>, &str)> {
                 other => other,
             }),
             _ if Some(c) == quote => quote = None,
-            ('"' | '\'', None) => (word, quote) = (word.or_else(|| Some(String::new())), Some(c)),
+            ('"' | '\'', None) => {
+                word.get_or_insert_default();
+                quote = Some(c);
+            }
             (' ' | '\t' | '\r' | '\n', None) => words.extend(word.take()),
             (';' | '&' | '|' | '<' | '>', None) => {
                 // In `2>`, the number is part of the operator.
                 word = word.filter(|word| c != '>' || !word.starts_with(|c: char| c.is_ascii_digit()));
-                rest = &line[at..];
+                rest = &line[position..];
                 break;
             }
             _ => word.get_or_insert_default().push(c),
         }
     }
+
     words.extend(word);
     quote.is_none().then_some((words, rest))
 }
 
 /// Rewrites `${NAME}` as `$NAME` in shell commands, because `orca deploy` would substitute the former from `.env`.
-pub(super) fn for_the_shell(arguments: &mut [String]) {
-    let Some(at) = arguments.iter().position(|argument| argument == "-c") else { return };
-    let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    for argument in &mut arguments[at + 1..] {
+pub(super) fn unbrace_shell_variables(arguments: &mut [String]) {
+    let Some(position) = arguments.iter().position(|argument| argument == "-c") else { return };
+
+    for argument in &mut arguments[position + 1..] {
         let mut text = String::new();
         let mut rest = argument.as_str();
-        while let Some(at) = rest.find("${") {
-            let inner = &rest[at + 2..];
-            let length = inner.find(|c| !is_part(c)).unwrap_or(inner.len());
-            let is_alone = inner[length..].strip_prefix('}').is_some_and(|after| !after.starts_with(is_part));
-            text.push_str(&rest[..at]);
-            if length > 0 && is_alone {
+        while let Some(position) = rest.find("${") {
+            let inner = &rest[position + 2..];
+            let length = inner.find(|c| !is_variable_name_char(c)).unwrap_or(inner.len());
+            let can_drop_braces =
+                inner[length..].strip_prefix('}').is_some_and(|after| !after.starts_with(is_variable_name_char));
+            text.push_str(&rest[..position]);
+            if length > 0 && can_drop_braces {
                 text.push('$');
                 text.push_str(&inner[..length]);
                 rest = &inner[length + 1..];
@@ -340,7 +377,12 @@ pub(super) fn for_the_shell(arguments: &mut [String]) {
                 rest = inner;
             }
         }
+
         text.push_str(rest);
         *argument = text;
     }
+}
+
+fn is_variable_name_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
 }

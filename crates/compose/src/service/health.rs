@@ -3,7 +3,7 @@
 use orca_config::toml::Kind;
 
 use super::Converter;
-use super::container::for_the_shell;
+use super::container::unbrace_shell_variables;
 use crate::keys::Section;
 use crate::label;
 use crate::problem::printable;
@@ -13,47 +13,52 @@ use crate::write::{Item, Table};
 use crate::yaml::{Entry, Node, Value};
 
 /// The default of `ready_timeout_secs`.
-const READY_SECS: f64 = 120.0;
-const SPAN_SECS_MAX: f64 = 3600.0;
+const DEFAULT_READY_TIMEOUT_SECS: f64 = 120.0;
+const DURATION_SECS_MAX: f64 = 3600.0;
 const FAILURES_MAX: u64 = 100;
 
 impl Converter<'_> {
-    pub(super) fn dependencies(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
+    pub(super) fn convert_dependencies(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
         let path = fields.key("depends_on");
         let dependencies = match fields.take("depends_on").map(|entry| (&entry.node, entry.node.map())) {
             Some((node, None)) => return self.report.expected(node, "a list or a mapping"),
             Some((_, Some(entries))) => entries,
             None => &[][..],
         };
-        let mut all: Vec<(String, &str)> = Vec::new();
-        for Entry { key, key_at, node } in dependencies {
+
+        // Each dependency has a service name and a condition, which is empty if the file specifies none.
+        let mut converted: Vec<(String, &str)> = Vec::new();
+        for Entry { key, key_span, node } in dependencies {
             let path = format!("{path}.{key}");
-            let mut fields = Fields::of(node, Section::Dependency, &path, self.report);
-            let condition = fields.word("condition", self.report);
+            let mut fields = Fields::new(node, Section::Dependency, &path, self.report);
+            let condition = fields.string("condition", self.report);
             let is_required = fields.bool("required", self.report).unwrap_or(true);
             let restart = fields.bool("restart", self.report);
+
             if restart == Some(true) {
-                let why = Section::Dependency.key("restart").map_or("", |key| key.remark);
-                self.report.note(Weight::Changed, &fields.key("restart"), node.at, why);
+                let remark = Section::Dependency.key("restart").map_or("", |key| key.remark);
+                self.report.note(Weight::Changed, &fields.key("restart"), node.span, remark);
             }
+
             fields.finish(self.report);
             if !self.names.contains(key) {
-                if self.left_out.contains(key) {
+                if self.unselected.contains(key) {
                     let text = "the dependency is ignored: its profile is not selected";
-                    self.report.note(Weight::Changed, &path, *key_at, text);
+                    self.report.note(Weight::Changed, &path, *key_span, text);
                 } else if is_required {
                     let message = format!("there is no service `{}` in this file", printable(key));
-                    self.report.fault(*key_at, Kind::Missing, message, None);
+                    self.report.error(*key_span, Kind::Missing, message, None);
                 } else {
                     let text = "the dependency is ignored: it is optional and not defined in this file";
-                    self.report.note(Weight::Changed, &path, *key_at, text);
+                    self.report.note(Weight::Changed, &path, *key_span, text);
                 }
                 continue;
             }
+
             let condition = match condition.as_deref() {
                 None | Some("service_started") if self.jobs.contains(key) => {
                     let text = "the dependency is ignored: to wait for a job, use `service_completed_successfully`";
-                    self.report.note(Weight::Changed, &path, *key_at, text);
+                    self.report.note(Weight::Changed, &path, *key_span, text);
                     continue;
                 }
                 None => "",
@@ -63,34 +68,39 @@ impl Converter<'_> {
                 Some(other) => {
                     let message = format!("`{}` is not a condition", printable(other));
                     let hint = "use service_started, service_healthy or service_completed_successfully";
-                    self.report.fault(node.at, Kind::Value, message, Some(hint));
+                    self.report.error(node.span, Kind::Value, message, Some(hint));
                     continue;
                 }
             };
-            all.push((label(key), condition));
+
+            converted.push((label(key), condition));
         }
+
         for (link, _) in fields.texts("links", self.report) {
-            let link = link.flat();
+            let link = link.expanded();
             let target = link.split(':').next().unwrap_or_default();
             let is_service = self.names.contains(target) && !self.jobs.contains(target);
-            if is_service && all.iter().all(|(name, _)| *name != label(target)) {
-                all.push((label(target), "started"));
+            if is_service && converted.iter().all(|(name, _)| *name != label(target)) {
+                converted.push((label(target), "started"));
             }
         }
-        if all.is_empty() {
+
+        if converted.is_empty() {
             return;
         }
-        if all.iter().all(|(_, condition)| matches!(*condition, "" | "healthy")) {
-            return table.set("depends_on", Item::texts(all.into_iter().map(|(name, _)| name)));
+        if converted.iter().all(|(_, condition)| matches!(*condition, "" | "healthy")) {
+            return table.set("depends_on", Item::texts(converted.into_iter().map(|(name, _)| name)));
         }
-        let entries = all.into_iter().map(|(name, condition)| {
+
+        let entries = converted.into_iter().map(|(name, condition)| {
             let condition = if condition.is_empty() { "started" } else { condition };
             (name, Item::text(condition))
         });
         table.set("depends_on", Item::Table(entries.collect()));
     }
 
-    pub(super) fn readiness(
+    /// Converts `healthcheck` to `readiness` in `table`, and its start period to a timeout in `deploy`.
+    pub(super) fn convert_healthcheck(
         &mut self,
         fields: &mut Fields<'_>,
         name: &str,
@@ -101,42 +111,54 @@ impl Converter<'_> {
     ) {
         let Some(entry) = fields.take("healthcheck") else { return };
         let key = fields.key("healthcheck");
-        let mut probe = Fields::of(&entry.node, Section::Probe, &key, self.report);
+        let mut probe = Fields::new(&entry.node, Section::Probe, &key, self.report);
         let is_disabled = probe.bool("disable", self.report) == Some(true);
-        let test = self.test(&mut probe, name);
+        let test = self.read_test(&mut probe, name);
         let mut entries = Vec::new();
+
         if let Some(Some(mut exec)) = test
             && !is_disabled
         {
-            for_the_shell(&mut exec);
+            unbrace_shell_variables(&mut exec);
             entries.push(("exec".to_owned(), Item::texts(exec)));
         }
+
         let is_off = is_disabled || test_is_none(&entry.node);
-        let span = |text: &str| seconds(text).filter(|seconds| *seconds <= SPAN_SECS_MAX);
-        let what = "a duration of up to an hour, such as 30s";
-        for (theirs, ours, least) in [("interval", "interval_secs", 0.1), ("timeout", "timeout_secs", 0.01)] {
-            if let Some(time) = probe.parse(theirs, self.report, what, span).filter(|time| *time >= least) {
-                entries.push((ours.to_owned(), number(time)));
+
+        let expected = "a duration of up to an hour, such as 30s";
+        for (compose_key, orca_key, minimum) in [("interval", "interval_secs", 0.1), ("timeout", "timeout_secs", 0.01)]
+        {
+            if let Some(time) =
+                probe.parse(compose_key, self.report, expected, parse_probe_duration).filter(|time| *time >= minimum)
+            {
+                entries.push((orca_key.to_owned(), number(time)));
             }
         }
+
         if let Some(count) = probe.parse("retries", self.report, "a number", |text| text.parse::<u64>().ok()) {
             entries.push(("failure_threshold".to_owned(), Item::Integer(count.clamp(1, FAILURES_MAX))));
         }
-        if let Some(time) = probe.parse("start_period", self.report, what, span).filter(|time| *time > READY_SECS) {
+
+        if let Some(time) = probe
+            .parse("start_period", self.report, expected, parse_probe_duration)
+            .filter(|time| *time > DEFAULT_READY_TIMEOUT_SECS)
+        {
             deploy.set("ready_timeout_secs", number(time));
         }
+
         probe.finish(self.report);
         if is_job {
             let text = "a job has no health check: it either succeeds or fails";
-            return self.report.note(Weight::Changed, &key, entry.key_at, text);
+            return self.report.note(Weight::Changed, &key, entry.key_span, text);
         }
+
         if is_off {
             match port {
                 Some(_) => table.set("readiness", Item::Table(vec![("tcp".to_owned(), Item::Bool(true))])),
                 None => {
                     let text = "the image's HEALTHCHECK still applies: to override it, set `port` and \
                              `readiness = { tcp = true }`";
-                    self.report.note(Weight::ToDo, &key, entry.key_at, text);
+                    self.report.note(Weight::ToDo, &key, entry.key_span, text);
                 }
             }
         } else if entries.first().is_some_and(|(name, _)| name == "exec") {
@@ -144,19 +166,21 @@ impl Converter<'_> {
         } else if !entries.is_empty() {
             let text = "the image's HEALTHCHECK is used with its own timing: to change the timing, set its \
                  command as `exec` in `[service.readiness]`";
-            self.report.note(Weight::ToDo, &key, entry.key_at, text);
+            self.report.note(Weight::ToDo, &key, entry.key_span, text);
         }
     }
 
-    /// The probe's command; `Some(None)` for `NONE`.
-    fn test(&mut self, probe: &mut Fields<'_>, name: &str) -> Option<Option<Vec<String>>> {
+    /// Reads the probe's command. Returns `Some(None)` for `NONE`, and `None` if the key is absent or invalid.
+    fn read_test(&mut self, probe: &mut Fields<'_>, name: &str) -> Option<Option<Vec<String>>> {
         let entry = probe.take("test")?;
         if let Some(text) = entry.node.text() {
-            let line = self.secrets.of_argument(text, name);
+            let line = self.secrets.convert_argument(text, name);
             return Some(Some(vec!["sh".to_owned(), "-c".to_owned(), line]));
         }
+
         let texts = probe.texts("test", self.report);
-        let mut words: Vec<String> = texts.into_iter().map(|(text, _)| self.secrets.of_argument(text, name)).collect();
+        let mut words: Vec<String> =
+            texts.into_iter().map(|(text, _)| self.secrets.convert_argument(text, name)).collect();
         match words.first().map(String::as_str) {
             Some("NONE") => Some(None),
             Some("CMD") if words.len() > 1 => Some(Some(words.split_off(1))),
@@ -165,16 +189,20 @@ impl Converter<'_> {
             }
             _ => {
                 let hint = "start it with CMD, CMD-SHELL or NONE";
-                self.report.fault(entry.node.at, Kind::Value, "this is not a valid healthcheck test", Some(hint));
+                self.report.error(entry.node.span, Kind::Value, "this is not a valid healthcheck test", Some(hint));
                 None
             }
         }
     }
 }
 
+fn parse_probe_duration(text: &str) -> Option<f64> {
+    seconds(text).filter(|duration| *duration <= DURATION_SECS_MAX)
+}
+
 fn test_is_none(healthcheck: &Node) -> bool {
     match healthcheck.get("test").map(|test| &test.value) {
-        Some(Value::List(items)) => items.first().and_then(Node::text).is_some_and(|text| text.flat() == "NONE"),
+        Some(Value::List(items)) => items.first().and_then(Node::text).is_some_and(|text| text.expanded() == "NONE"),
         _ => false,
     }
 }

@@ -1,17 +1,19 @@
 //! Decides how a project directory that services mount reaches the cluster.
 //!
-//! Whether a directory is data depends only on the Compose file, never on its content, so no deploy hides what containers
-//! have written. The decision covers all of its mounts, because services that share a directory must keep sharing it.
+//! Whether a directory is data depends only on the Compose file, never on its content, so no deploy hides what
+//! containers have written. The decision covers all of its mounts, because services that share a directory must keep
+//! sharing it.
 
 use std::collections::BTreeMap;
 
 use orca_model::spec::check::{FILE_CONTENT_BYTES_MAX, FILES_MAX};
 
+use crate::load::join;
 use crate::{Files, PathKind};
 
-/// Container directories that well-known servers only read, even if the mount is not marked read-only. Other directories
-/// below /etc may hold data, such as /etc/letsencrypt.
-const CONFIGURATION: [&str; 19] = [
+/// Container directories that well-known servers only read, even if the mount is not marked read-only. Other
+/// directories below /etc may hold data, such as /etc/letsencrypt.
+const CONFIGURATION_DIRECTORIES: [&str; 19] = [
     "/docker-entrypoint-initdb.d/",
     "/docker-entrypoint.d/",
     "/etc/alertmanager/",
@@ -36,7 +38,7 @@ const CONFIGURATION: [&str; 19] = [
 const PLACEHOLDERS: [&str; 3] = [".gitignore", ".gitkeep", ".keep"];
 /// The maximum number of directories that are examined below one mount. Links may form a cycle.
 const DIRECTORIES_MAX: usize = 64;
-/// Leaves room in a volume's name for a checksum and a fingerprint.
+/// This leaves space in a volume's name for a checksum and a fingerprint.
 const STEM_LENGTH_MAX: usize = 40;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -44,7 +46,7 @@ pub enum Placement<'a> {
     /// A container may write to it. It is part of the volume that replaces `root`.
     Data { root: &'a str, subpath: &'a str },
     /// Containers only read it, and its files, relative to it, are part of the deploy.
-    Shipped(Vec<String>),
+    Embedded(Vec<String>),
     /// Containers only read it, but it does not fit into the deploy.
     ReadOnly,
 }
@@ -62,7 +64,7 @@ enum Access {
 
 impl Binds {
     pub fn add(&mut self, source: String, target: &str, read_only: bool) {
-        let access = match CONFIGURATION.iter().any(|prefix| format!("{target}/").starts_with(prefix)) {
+        let access = match CONFIGURATION_DIRECTORIES.iter().any(|prefix| format!("{target}/").starts_with(prefix)) {
             _ if read_only => Access::ReadOnly,
             true => Access::Configuration,
             false => Access::Writable,
@@ -71,31 +73,40 @@ impl Binds {
     }
 
     pub fn placement<'a>(&self, path: &'a str, files: &dyn Files) -> Placement<'a> {
-        // One service may generate the configuration of another.
-        let is_written =
-            |all: &[Access]| all != [Access::Configuration] && all.iter().any(|it| *it != Access::ReadOnly);
-        let has_data = |root: &str| {
-            let is_within = |other: &str| other == root || is_root(root) && other.starts_with(&format!("{root}/"));
-            self.0.iter().any(|(other, all)| is_within(other) && is_written(all))
-        };
-        let parents = path.match_indices('/').map(|(at, _)| (&path[..at], &path[at + 1..]));
-        let mut roots = parents.filter(|(root, _)| is_root(root) && self.0.contains_key(*root)).chain([(path, "")]);
-        match roots.find(|(root, _)| has_data(root)) {
+        let parents = path.match_indices('/').map(|(slash, _)| (&path[..slash], &path[slash + 1..]));
+        let mut roots =
+            parents.filter(|(root, _)| can_be_volume_root(root) && self.0.contains_key(*root)).chain([(path, "")]);
+        match roots.find(|(root, _)| self.has_data(root)) {
             Some((root, subpath)) => Placement::Data { root, subpath },
-            None if files.kind(path) == PathKind::Missing => Placement::Shipped(Vec::new()),
-            None => text_files(path, files).map_or(Placement::ReadOnly, Placement::Shipped),
+            None if files.kind(path) == PathKind::Missing => Placement::Embedded(Vec::new()),
+            None => text_files(path, files).map_or(Placement::ReadOnly, Placement::Embedded),
         }
+    }
+
+    /// Whether a container may write to this directory, or to one that shares its volume.
+    fn has_data(&self, root: &str) -> bool {
+        self.0.iter().any(|(path, accesses)| {
+            let is_within = path == root || can_be_volume_root(root) && path.starts_with(&format!("{root}/"));
+            is_within && may_be_written(accesses)
+        })
     }
 }
 
-/// Whether the directories below this one share its volume. The project's own directory and its parents hold source code.
-fn is_root(path: &str) -> bool {
+/// A configuration directory counts as written if it is mounted more than once, because one service may generate the
+/// configuration of another.
+fn may_be_written(accesses: &[Access]) -> bool {
+    accesses != [Access::Configuration] && accesses.iter().any(|access| *access != Access::ReadOnly)
+}
+
+/// Whether the directories below this one share its volume. The project's own directory and its parents hold source
+/// code.
+fn can_be_volume_root(path: &str) -> bool {
     !path.is_empty() && !path.ends_with("..")
 }
 
 /// The name of a directory's volume. Data is stored under it, so the derivation must never change.
 pub fn volume_name(path: &str) -> String {
-    // FNV-1a, folded to 24 bits.
+    // The checksum is FNV-1a, folded to 24 bits.
     let hash = path.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     let words: Vec<&str> = path.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
     let mut stem = if words.is_empty() { "project".to_owned() } else { words.join("-").to_ascii_lowercase() };
@@ -103,7 +114,7 @@ pub fn volume_name(path: &str) -> String {
     format!("{}-{:06x}", stem.trim_end_matches('-'), (hash >> 24) ^ (hash & 0x00ff_ffff))
 }
 
-/// A directory that cannot be read may hold anything.
+/// Whether a directory has any file other than placeholders. One that cannot be read is assumed to have content.
 pub fn has_content(path: &str, files: &dyn Files) -> bool {
     files.kind(path) != PathKind::Missing
         && files.list(path).is_none_or(|names| names.iter().any(|name| !PLACEHOLDERS.contains(&name.as_str())))
@@ -111,20 +122,23 @@ pub fn has_content(path: &str, files: &dyn Files) -> bool {
 
 /// All files below a directory, or `None` unless they are readable text within the limits of `[[service.file]]`.
 fn text_files(root: &str, files: &dyn Files) -> Option<Vec<String>> {
-    let (mut names, mut bytes) = (Vec::new(), 0);
+    let mut names = Vec::new();
+    let mut bytes = 0;
     let mut pending = vec![String::new()];
     for _ in 0..DIRECTORIES_MAX {
         let Some(directory) = pending.pop() else {
             names.sort();
             return Some(names);
         };
-        let below = |name: &str| crate::load::join(root, name);
-        for name in files.list(&below(&directory))?.into_iter().filter(|name| !PLACEHOLDERS.contains(&name.as_str())) {
+
+        for name in
+            files.list(&join(root, &directory))?.into_iter().filter(|name| !PLACEHOLDERS.contains(&name.as_str()))
+        {
             let name = format!("{directory}{name}");
-            match files.kind(&below(&name)) {
+            match files.kind(&join(root, &name)) {
                 PathKind::Directory => pending.push(format!("{name}/")),
                 PathKind::File | PathKind::Program => {
-                    bytes += files.read(&below(&name)).ok()?.text.len();
+                    bytes += files.read(&join(root, &name)).ok()?.text.len();
                     names.push(name);
                 }
                 PathKind::Other | PathKind::Missing => return None,
@@ -134,5 +148,6 @@ fn text_files(root: &str, files: &dyn Files) -> Option<Vec<String>> {
             }
         }
     }
+
     None
 }

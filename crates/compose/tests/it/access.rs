@@ -2,7 +2,8 @@
 
 use crate::support::converted;
 
-fn routed(labels: &[&str]) -> (String, String) {
+/// The service.toml and the notes for a service with these labels below `traefik.http.`.
+fn convert_with_labels(labels: &[&str]) -> (String, String) {
     let labels: String = labels.iter().map(|label| format!("      - traefik.http.{label}\n")).collect();
     converted(&format!("services:\n  web:\n    image: a\n    expose: [81]\n    labels:\n{labels}"))
 }
@@ -20,7 +21,7 @@ fn a_port_on_one_address_is_not_published() {
 
 #[test]
 fn a_route_keeps_its_port_path_users_and_allow_list() {
-    let (text, _) = routed(&[
+    let (text, _) = convert_with_labels(&[
         "routers.a.rule=(Host(`a.example.com`) || Host(`b.example.com`)) && PathPrefix(`/api`)",
         "routers.a.middlewares=both@docker",
         "middlewares.both.chain.middlewares=login,office",
@@ -28,6 +29,7 @@ fn a_route_keeps_its_port_path_users_and_allow_list() {
         "middlewares.office.ipallowlist.sourcerange=10.0.0.0/8, 192.0.2.1",
         "services.a.loadbalancer.server.port=7000",
     ]);
+
     for line in [
         "port = 7000",
         "domains = [\"a.example.com\", \"b.example.com\"]",
@@ -43,7 +45,7 @@ fn a_route_keeps_its_port_path_users_and_allow_list() {
 fn a_route_keeps_its_session_affinity() {
     for (option, is_sticky) in [("cookie=true", true), ("cookie.name=id", true), ("cookie=false", false)] {
         let label = format!("services.a.loadbalancer.sticky.{option}");
-        let (text, _) = routed(&["routers.a.rule=Host(`a.example.com`)", &label]);
+        let (text, _) = convert_with_labels(&["routers.a.rule=Host(`a.example.com`)", &label]);
         assert_eq!(text.contains("sticky = \"cookie\""), is_sticky, "{label}\n{text}");
     }
 }
@@ -51,19 +53,19 @@ fn a_route_keeps_its_session_affinity() {
 #[test]
 fn a_route_whose_restriction_cannot_be_converted_is_withheld() {
     const RULE: &str = "routers.a.rule=Host(`a.example.com`)";
-    const USE: &str = "routers.a.middlewares=m";
+    const MIDDLEWARE: &str = "routers.a.middlewares=m";
     for labels in [
         &[RULE, "routers.a.middlewares=login@file"][..],
         &[RULE, "routers.a.entrypoints=vpn"],
-        &[RULE, USE, "middlewares.m.forwardauth.address=http://login"],
-        &[RULE, USE, "middlewares.m.basicauth.users=ann:$$apr1$$abc"],
-        &[RULE, USE, "middlewares.m.chain.middlewares=m"],
-        &[RULE, USE, "middlewares.m.ipallowlist.sourcerange=10.0.0.0/8", "routers.b.rule=Host(`b.example.com`)"],
+        &[RULE, MIDDLEWARE, "middlewares.m.forwardauth.address=http://login"],
+        &[RULE, MIDDLEWARE, "middlewares.m.basicauth.users=ann:$$apr1$$abc"],
+        &[RULE, MIDDLEWARE, "middlewares.m.chain.middlewares=m"],
+        &[RULE, MIDDLEWARE, "middlewares.m.ipallowlist.sourcerange=10.0.0.0/8", "routers.b.rule=Host(`b.example.com`)"],
         &[RULE, "routers.b.rule=Host(`b.example.com`) && PathPrefix(`/public`)"],
         &["routers.a.rule=Host(`a.example.com`) && ClientIP(`10.0.0.0/8`)"],
         &["routers.a.rule=Host(`a.example.com`) && !PathPrefix(`/admin`)"],
     ] {
-        let (text, notes) = routed(labels);
+        let (text, notes) = convert_with_labels(labels);
         assert!(!text.contains("domain") && !text.contains("routes"), "{labels:?}\n{text}");
         assert!(notes.contains("its route is not imported"), "{labels:?}\n{notes}");
     }

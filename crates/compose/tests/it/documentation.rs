@@ -7,16 +7,17 @@ use expect_test::expect_file;
 use orca_compose::keys::{KeySupport, Section, document};
 use orca_compose::{Imported, Weight};
 
-use crate::support::{Texts, notes, read};
+use crate::support::{MemoryFiles, import_text, notes};
 
-const BEGIN: &str = "<!-- The tables below are written by a test: UPDATE_EXPECT=1 cargo test -p orca-compose -->\n\n";
+const TABLES_MARKER: &str =
+    "<!-- The tables below are written by a test: UPDATE_EXPECT=1 cargo test -p orca-compose -->\n\n";
 
 #[test]
 fn the_documentation_has_every_key() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/compose.md");
     let text = std::fs::read_to_string(&path).unwrap();
-    let (prose, _) = text.split_once(BEGIN).expect("docs/compose.md has a mark above its tables");
-    expect_file![path].assert_eq(&format!("{prose}{BEGIN}{}", document()));
+    let (prose, _) = text.split_once(TABLES_MARKER).expect("docs/compose.md has a mark above its tables");
+    expect_file![path].assert_eq(&format!("{prose}{TABLES_MARKER}{}", document()));
 }
 
 /// The keys of the specification of 2025, so that none is forgotten in the table.
@@ -65,16 +66,18 @@ fn no_key_of_the_specification_is_missing_or_listed_twice() {
 }
 
 /// A file with this key in this section, and the same file without it.
-fn with_and_without(section: Section, name: &str, value: &str) -> (String, String) {
+fn files_with_and_without_key(section: Section, name: &str, value: &str) -> (String, String) {
     let entry = format!("{name}: {value}");
     let image = if (section, name) == (Section::Service, "image") { "" } else { "    image: web:1\n" };
     let file = |service: &str, top: &str| format!("services:\n  db: {{image: other}}\n  web:\n{image}{service}{top}");
+
     // Adds the keys that a mapping needs to be valid without the tested key.
-    let within = |before: &str, needed: &[&str], after: &str| {
+    let in_mapping = |before: &str, needed: &[&str], after: &str| {
         let rest: Vec<&str> = needed.iter().copied().filter(|other| !other.starts_with(&format!("{name}:"))).collect();
-        let both = rest.iter().copied().chain([entry.as_str()]).collect::<Vec<_>>().join(", ");
-        (format!("    {before}{{{both}}}{after}\n"), format!("    {before}{{{}}}{after}\n", rest.join(", ")))
+        let all_entries = rest.iter().copied().chain([entry.as_str()]).collect::<Vec<_>>().join(", ");
+        (format!("    {before}{{{all_entries}}}{after}\n"), format!("    {before}{{{}}}{after}\n", rest.join(", ")))
     };
+
     let (with, without) = match section {
         Section::File => return (file("", &format!("{entry}\n")), file("", "")),
         Section::Include => {
@@ -82,25 +85,25 @@ fn with_and_without(section: Section, name: &str, value: &str) -> (String, Strin
             return (file("", &format!("include: [{{{entry}{rest}}}]\n")), file("", ""));
         }
         Section::Service => (format!("    {entry}\n"), String::new()),
-        Section::Extends => within("extends: ", &["service: base"], ""),
-        Section::Dependency if name == "required" => within("depends_on: {missing: ", &[], "}"),
-        Section::Dependency => within("depends_on: {db: ", &[], "}"),
-        Section::Probe => within("healthcheck: ", &["test: [CMD, check]"], ""),
-        Section::Logging => within("logging: ", &[], ""),
-        Section::Port => within("ports: [", &["target: 5432"], "]"),
-        Section::Mount if name == "tmpfs" => within("volumes: [", &["target: /data", "type: tmpfs"], "]"),
-        Section::Mount => within("volumes: [", &["target: /data", "source: ./dir", "type: bind"], "]"),
-        Section::EnvFile if name == "required" => within("env_file: [", &["path: missing.env"], "]"),
-        Section::EnvFile => within("env_file: [", &["path: web.env"], "]"),
-        Section::FileMount => within("configs: [", &["source: one"], "]"),
-        Section::ServiceNetwork => within("networks: {default: ", &[], "}"),
-        Section::Build => within("build: ", &["context: ."], ""),
-        Section::Deploy => within("deploy: ", &[], ""),
-        Section::Resources => within("deploy: {resources: ", &[], "}"),
-        Section::Limits => within("deploy: {resources: {limits: ", &[], "}}"),
-        Section::Reservations => within("deploy: {resources: {reservations: ", &[], "}}"),
-        Section::Placement => within("deploy: {placement: ", &[], "}"),
-        Section::RestartPolicy => within("deploy: {restart_policy: ", &[], "}"),
+        Section::Extends => in_mapping("extends: ", &["service: base"], ""),
+        Section::Dependency if name == "required" => in_mapping("depends_on: {missing: ", &[], "}"),
+        Section::Dependency => in_mapping("depends_on: {db: ", &[], "}"),
+        Section::Probe => in_mapping("healthcheck: ", &["test: [CMD, check]"], ""),
+        Section::Logging => in_mapping("logging: ", &[], ""),
+        Section::Port => in_mapping("ports: [", &["target: 5432"], "]"),
+        Section::Mount if name == "tmpfs" => in_mapping("volumes: [", &["target: /data", "type: tmpfs"], "]"),
+        Section::Mount => in_mapping("volumes: [", &["target: /data", "source: ./dir", "type: bind"], "]"),
+        Section::EnvFile if name == "required" => in_mapping("env_file: [", &["path: missing.env"], "]"),
+        Section::EnvFile => in_mapping("env_file: [", &["path: web.env"], "]"),
+        Section::FileMount => in_mapping("configs: [", &["source: one"], "]"),
+        Section::ServiceNetwork => in_mapping("networks: {default: ", &[], "}"),
+        Section::Build => in_mapping("build: ", &["context: ."], ""),
+        Section::Deploy => in_mapping("deploy: ", &[], ""),
+        Section::Resources => in_mapping("deploy: {resources: ", &[], "}"),
+        Section::Limits => in_mapping("deploy: {resources: {limits: ", &[], "}}"),
+        Section::Reservations => in_mapping("deploy: {resources: {reservations: ", &[], "}}"),
+        Section::Placement => in_mapping("deploy: {placement: ", &[], "}"),
+        Section::RestartPolicy => in_mapping("deploy: {restart_policy: ", &[], "}"),
         Section::Volume | Section::Network | Section::Config | Section::Secret => {
             let (kind, mounted, needed) = match section {
                 Section::Volume => ("volumes", "    volumes: ['thing:/data']\n", ""),
@@ -108,12 +111,13 @@ fn with_and_without(section: Section, name: &str, value: &str) -> (String, Strin
                 Section::Config => ("configs", "    configs: [thing]\n", "content: text"),
                 _ => ("secrets", "    secrets: [thing]\n", "file: web.env"),
             };
-            let instead = ["file", "content", "environment", "external"].contains(&name);
-            let rest = if instead || needed.is_empty() { String::new() } else { format!(", {needed}") };
+            let replaces_content = ["file", "content", "environment", "external"].contains(&name);
+            let rest = if replaces_content || needed.is_empty() { String::new() } else { format!(", {needed}") };
             let with = file(mounted, &format!("{kind}: {{thing: {{{entry}{rest}}}}}\n"));
             return (with, file(mounted, &format!("{kind}: {{thing: {{{needed}}}}}\n")));
         }
     };
+
     let configs = "configs: {one: {content: text}, two: {content: other}}\nvolumes: {data: {}}\nnetworks: {default: {}}\n\
          secrets: {token: {file: web.env}}\n";
     (file(&with, configs), file(&without, configs))
@@ -219,50 +223,63 @@ fn value(section: Section, name: &str) -> &'static str {
 }
 
 #[test]
-fn the_importer_does_with_each_key_what_the_documentation_says() {
-    let files = Texts(BTreeMap::from([
+fn the_importer_handles_each_key_as_documented() {
+    let files = MemoryFiles(BTreeMap::from([
         ("other.yaml", "services:\n  base:\n    image: base\n    user: root\n"),
         ("web.env", "A=1\n"),
     ]));
-    let mut wrong = Vec::new();
+
+    let mut mismatches = Vec::new();
     for section in Section::ALL {
         for key in section.keys() {
             // `services` contains all the other tested keys.
             if section == Section::File && key.name == "services" {
                 continue;
             }
+
             // It is an error, because the build would use another Dockerfile.
             if key.name == "dockerfile_inline" {
                 continue;
             }
-            let (with, without) = with_and_without(section, key.name, value(section, key.name));
-            let imported = |text: &str| -> Result<Imported, String> {
-                read(text, &files).map_err(|problems| format!("{section:?} {}: {}\n{text}", key.name, problems[0]))
-            };
-            let (with, without) = match (imported(&with), imported(&without)) {
-                (Ok(with), Ok(without)) => (with, without),
-                // Some keys are needed.
-                (Ok(with), Err(_)) => (with, Imported { text: String::new(), ..imported("services: {}").unwrap() }),
-                (Err(why), _) => {
-                    wrong.push(why);
+
+            let (with_key, without_key) = files_with_and_without_key(section, key.name, value(section, key.name));
+
+            let (with_key, without_key) = match (import_text(&with_key, &files), import_text(&without_key, &files)) {
+                (Ok(with_key), Ok(without_key)) => (with_key, without_key),
+                // The file is invalid without a required key, so the result is compared with an empty project.
+                (Ok(with_key), Err(_)) => {
+                    (with_key, Imported { text: String::new(), ..import_text("services: {}", &files).unwrap() })
+                }
+                (Err(problems), _) => {
+                    mismatches.push(format!("{section:?} {}: {}\n{with_key}", key.name, problems[0]));
                     continue;
                 }
             };
-            let is_carried =
-                with.text != without.text || with.project != without.project || with.secrets != without.secrets;
-            let new: Vec<_> = with.notes.iter().filter(|note| !without.notes.contains(note)).collect();
-            let is_named = |weight: &[Weight]| new.iter().any(|note| weight.contains(&note.weight));
-            let is_right = match key.fate {
-                // It takes the place of another key.
-                KeySupport::Absent if section == Section::Config => is_named(&[Weight::ToDo]),
-                KeySupport::Same | KeySupport::Renamed | KeySupport::Differs => is_carried || !new.is_empty(),
-                KeySupport::Needless => !is_carried && is_named(&[Weight::NotNeeded]),
-                KeySupport::Absent => !is_carried && is_named(&[Weight::ToDo, Weight::Changed]),
+
+            let changes_output = with_key.text != without_key.text
+                || with_key.project != without_key.project
+                || with_key.secrets != without_key.secrets;
+            let new_notes: Vec<_> = with_key.notes.iter().filter(|note| !without_key.notes.contains(note)).collect();
+            let has_note = |weight: &[Weight]| new_notes.iter().any(|note| weight.contains(&note.weight));
+
+            let is_as_documented = match key.fate {
+                // An unsupported key of a config replaces its content, so it also changes the output.
+                KeySupport::Absent if section == Section::Config => has_note(&[Weight::ToDo]),
+                KeySupport::Same | KeySupport::Renamed | KeySupport::Differs => changes_output || !new_notes.is_empty(),
+                KeySupport::Needless => !changes_output && has_note(&[Weight::NotNeeded]),
+                KeySupport::Absent => !changes_output && has_note(&[Weight::ToDo, Weight::Changed]),
             };
-            if !is_right {
-                wrong.push(format!("{section:?} {}: {:?}, but {is_carried} {}", key.name, key.fate, notes(&with)));
+
+            if !is_as_documented {
+                mismatches.push(format!(
+                    "{section:?} {}: {:?}, but {changes_output} {}",
+                    key.name,
+                    key.fate,
+                    notes(&with_key)
+                ));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }

@@ -14,7 +14,7 @@ fn fixtures() -> PathBuf {
 
 fn check(name: &str, file: &str) {
     let path = fixtures().join(name);
-    let text = std::fs::read_to_string(path.join(file)).expect("the fixture is there");
+    let text = std::fs::read_to_string(path.join(file)).expect("the fixture exists");
     let sources = vec![SourceFile { name: file.to_owned(), text }];
     let request = Request { sources, profiles: Vec::new(), default_name: name.to_owned() };
     let files = Directory { path: path.clone(), name: name.to_owned() };
@@ -27,38 +27,39 @@ fn check(name: &str, file: &str) {
         assert!(!imported.text.contains(value.as_str()), "{name}: a secret is written into service.toml");
         assert!(!notes(&imported).contains(value.as_str()), "{name}: a secret is in the notes");
     }
+
     // Whether it can be deployed is checked by `orca`, which can read the other files.
-    let written = SourceFile { name: "service.toml".to_owned(), text: imported.text };
-    let problems = project(&written, &"p".parse().expect("this is a name")).err().unwrap_or_default();
+    let generated = SourceFile { name: "service.toml".to_owned(), text: imported.text };
+    let problems = project(&generated, &"p".parse().expect("this is a name")).err().unwrap_or_default();
     assert!(problems.iter().all(|problem| problem.kind != Kind::Syntax), "{problems:#?}");
 }
 
 #[test]
-fn a_restaurant_with_a_migration_and_images_of_its_own() {
+fn a_migration_job_and_built_images_are_imported() {
     check("restaurant", "compose.yaml");
 }
 
 #[test]
-fn ssh_next_to_http_and_an_added_capability() {
+fn ssh_and_http_ports_and_an_added_capability_are_imported() {
     check("radio", "docker-compose.yml");
 }
 
 #[test]
-fn anchors_an_executable_file_and_a_shared_volume() {
+fn anchors_an_executable_file_and_a_shared_volume_are_imported() {
     check("invoices", "compose.yaml");
 }
 
 #[test]
-fn configuration_files_ulimits_and_traefik_labels() {
+fn configuration_files_ulimits_and_traefik_labels_are_imported() {
     check("weather", "compose.yml");
 }
 
 #[test]
-fn extends_with_override_tags_and_profiles() {
+fn extends_with_override_tags_and_profiles_is_imported() {
     check("library", "docker-compose.yml");
 }
 
 #[test]
-fn host_directories_from_variables_and_extends_across_files() {
+fn host_directories_from_variables_and_extends_across_files_are_imported() {
     check("printshop", "docker-compose.yml");
 }

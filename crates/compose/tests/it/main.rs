@@ -3,9 +3,9 @@
 mod access;
 mod conversion;
 mod documentation;
+mod errors;
 mod fixtures;
 mod gpus;
-mod mistakes;
 mod networks;
 mod random;
 mod support;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use orca_compose::keys::Section;
 use proptest::prelude::*;
 
-use crate::support::{Texts, read};
+use crate::support::{MemoryFiles, import_text};
 
 /// Generates text that resembles a Compose value.
 fn value() -> impl Strategy<Value = String> {
@@ -37,6 +37,7 @@ fn value() -> impl Strategy<Value = String> {
         "0x10",
         "1e400",
     ];
+
     let word = prop::sample::select(words.to_vec()).prop_map(str::to_owned);
     word.prop_recursive(3, 12, 4, |inner| {
         let names: Vec<&str> = Section::ALL.iter().flat_map(|section| section.keys()).map(|key| key.name).collect();
@@ -58,17 +59,17 @@ fn entries(section: Section) -> impl Strategy<Value = BTreeMap<&'static str, Str
 
 proptest! {
     #[test]
-    fn any_text_is_answered(text in "\\PC*") {
-        let _ = read(&text, &Texts::default());
+    fn arbitrary_text_causes_no_panic(text in "\\PC*") {
+        let _ = import_text(&text, &MemoryFiles::default());
     }
 
     #[test]
-    fn anything_that_looks_like_yaml_is_answered(text in "[a-c\\[\\]{}:,&*!|>'\"# \n\t?%@`$<-]{0,80}") {
-        let _ = read(&text, &Texts::default());
+    fn yaml_like_text_causes_no_panic(text in "[a-c\\[\\]{}:,&*!|>'\"# \n\t?%@`$<-]{0,80}") {
+        let _ = import_text(&text, &MemoryFiles::default());
     }
 
     #[test]
-    fn any_value_of_any_key_is_answered(top in entries(Section::File), service in entries(Section::Service)) {
+    fn any_value_of_any_key_yields_errors_or_valid_toml(top in entries(Section::File), service in entries(Section::Service)) {
         let mut text = String::from("services:\n  web:\n    image: web:1\n");
         for (key, value) in service {
             text.push_str(&format!("    {key}: {value}\n"));
@@ -76,11 +77,11 @@ proptest! {
         for (key, value) in top {
             text.push_str(&format!("{key}: {value}\n"));
         }
-        if let Ok(imported) = read(&text, &Texts::default()) {
-            let written = orca_config::toml::SourceFile { name: "service.toml".to_owned(), text: imported.text };
-            let problems = orca_config::toml::project(&written, &"p".parse().unwrap()).err().unwrap_or_default();
-            let broken = problems.iter().find(|problem| problem.kind == orca_config::toml::Kind::Syntax);
-            prop_assert!(broken.is_none(), "{broken:?}\n{}", written.text);
+        if let Ok(imported) = import_text(&text, &MemoryFiles::default()) {
+            let generated = orca_config::toml::SourceFile { name: "service.toml".to_owned(), text: imported.text };
+            let problems = orca_config::toml::project(&generated, &"p".parse().unwrap()).err().unwrap_or_default();
+            let syntax_error = problems.iter().find(|problem| problem.kind == orca_config::toml::Kind::Syntax);
+            prop_assert!(syntax_error.is_none(), "{syntax_error:?}\n{}", generated.text);
         }
     }
 }

@@ -22,8 +22,8 @@ impl Files for Directory {
     fn kind(&self, path: &str) -> PathKind {
         match std::fs::metadata(self.path.join(path)) {
             Err(_) => PathKind::Missing,
-            Ok(about) if about.is_dir() => PathKind::Directory,
-            Ok(about) if about.permissions().mode() & 0o111 != 0 => PathKind::Program,
+            Ok(metadata) if metadata.is_dir() => PathKind::Directory,
+            Ok(metadata) if metadata.permissions().mode() & 0o111 != 0 => PathKind::Program,
             Ok(_) => PathKind::File,
         }
     }
@@ -45,11 +45,11 @@ impl Files for Directory {
     }
 }
 
-/// Texts by their paths.
+/// File contents by path.
 #[derive(Default)]
-pub struct Texts(pub BTreeMap<&'static str, &'static str>);
+pub struct MemoryFiles(pub BTreeMap<&'static str, &'static str>);
 
-impl Files for Texts {
+impl Files for MemoryFiles {
     fn read(&self, path: &str) -> Result<SourceFile, String> {
         let text = self.0.get(path).ok_or("there is no such file")?;
         Ok(SourceFile { name: path.to_owned(), text: (*text).to_owned() })
@@ -64,8 +64,9 @@ impl Files for Texts {
     }
 
     fn list(&self, path: &str) -> Option<Vec<String>> {
-        let below = self.0.keys().filter_map(|known| known.strip_prefix(path)?.strip_prefix('/')?.split('/').next());
-        let mut names: Vec<String> = below.map(str::to_owned).collect();
+        let children =
+            self.0.keys().filter_map(|file_path| file_path.strip_prefix(path)?.strip_prefix('/')?.split('/').next());
+        let mut names: Vec<String> = children.map(str::to_owned).collect();
         names.dedup();
         Some(names)
     }
@@ -91,21 +92,22 @@ impl Files for Texts {
 }
 
 /// Imports one file that is called compose.yaml.
-pub fn read(text: &str, files: &dyn Files) -> Result<Imported, Vec<Problem>> {
+pub fn import_text(text: &str, files: &dyn Files) -> Result<Imported, Vec<Problem>> {
     let source = SourceFile { name: "compose.yaml".to_owned(), text: text.to_owned() };
     import(Request { sources: vec![source], profiles: Vec::new(), default_name: "shop".to_owned() }, files)
 }
 
 /// The import's notes as text.
 pub fn notes(imported: &Imported) -> String {
-    let line = |note: &orca_compose::Note| {
-        format!("{:?} {}:{} {}: {}\n", note.weight, note.file, note.line, note.key, note.text)
-    };
-    imported.notes.iter().map(line).collect()
+    let lines = imported
+        .notes
+        .iter()
+        .map(|note| format!("{:?} {}:{} {}: {}\n", note.weight, note.file, note.line, note.key, note.text));
+    lines.collect()
 }
 
 /// The service.toml and the notes for a valid file that refers to no other.
 pub fn converted(text: &str) -> (String, String) {
-    let imported = read(text, &Texts::default()).unwrap_or_else(|problems| panic!("{problems:#?}"));
+    let imported = import_text(text, &MemoryFiles::default()).unwrap_or_else(|problems| panic!("{problems:#?}"));
     (imported.text.clone(), notes(&imported))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::{Texts, converted, notes, read};
+use crate::support::{MemoryFiles, converted, import_text, notes};
 
 #[test]
 fn a_list_may_close_at_the_indentation_of_its_key() {
@@ -13,37 +13,42 @@ fn a_list_may_close_at_the_indentation_of_its_key() {
 }
 
 #[test]
-fn a_number_sign_in_a_command_is_a_character() {
+fn a_number_sign_in_a_command_does_not_start_a_comment() {
     let (text, _) = converted("services: {a: {image: a, command: \"run #general --safe\"}}");
     assert!(text.contains("[\"run\", \"#general\", \"--safe\"]"), "{text}");
 }
 
 #[test]
 fn dotenv_names_the_project_and_its_files() {
-    let files = Texts(BTreeMap::from([(".env", "COMPOSE_PROJECT_NAME=prod\nCOMPOSE_FILE=a.yaml:b.yaml\n")]));
+    let files = MemoryFiles(BTreeMap::from([(".env", "COMPOSE_PROJECT_NAME=prod\nCOMPOSE_FILE=a.yaml:b.yaml\n")]));
     assert_eq!(orca_compose::listed_files(&files), ["a.yaml", "b.yaml"]);
-    let imported = read("name: x\nvolumes: {v: {}}\nservices: {a: {image: a, volumes: ['v:/v']}}", &files).unwrap();
+    let imported =
+        import_text("name: x\nvolumes: {v: {}}\nservices: {a: {image: a, volumes: ['v:/v']}}", &files).unwrap();
     assert_eq!(imported.project, "prod");
     assert!(notes(&imported).contains("prod_v"));
 }
 
 #[test]
 fn an_env_file_that_orca_would_read_differently_is_copied() {
-    let files = Texts(BTreeMap::from([("a.env", "A=\"ab\\cd\"\n")]));
-    let imported = read("services: {a: {image: a, env_file: a.env}}", &files).unwrap();
+    let files = MemoryFiles(BTreeMap::from([("a.env", "A=\"ab\\cd\"\n")]));
+    let imported = import_text("services: {a: {image: a, env_file: a.env}}", &files).unwrap();
     assert!(imported.text.contains("env = { A = 'ab\\cd' }"), "{}", imported.text);
+}
+
+fn extending_services(count: usize) -> String {
+    (0..count).map(|n| format!("  s{n}: {{extends: a}}\n")).collect::<Vec<_>>().concat()
 }
 
 #[test]
 fn oversize_input_is_refused_with_its_limit() {
-    let services = |count: usize| (0..count).map(|n| format!("  s{n}: {{extends: a}}\n")).collect::<Vec<_>>().concat();
     let variables = (0..40_000).map(|n| format!("V{n}=1")).collect::<Vec<_>>().join(", ");
     for (rest, limit) in [
-        (services(5000), "at most 4096"),
-        (services(600), "the limit is 500"),
+        (extending_services(5000), "at most 4096"),
+        (extending_services(600), "the limit is 500"),
         (format!("  b: {{image: a, environment: [{variables}]}}\n"), "at most 4096"),
     ] {
-        let problems = read(&format!("services:\n  a: {{image: a}}\n{rest}"), &Texts::default()).unwrap_err();
+        let problems =
+            import_text(&format!("services:\n  a: {{image: a}}\n{rest}"), &MemoryFiles::default()).unwrap_err();
         assert!(problems[0].message.contains(limit), "{problems:?}");
     }
 }

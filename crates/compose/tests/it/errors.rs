@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use expect_test::{Expect, expect};
 use orca_config::toml::render;
 
-use crate::support::{Texts, notes, read};
+use crate::support::{MemoryFiles, import_text, notes};
 
-fn refused(text: &str, expected: Expect) {
-    let problems = read(text, &Texts::default()).expect_err("this is wrong");
-    let shown = orca_compose::plain(text.to_owned());
-    expected.assert_eq(&problems.iter().map(|problem| render(problem, &shown, false)).collect::<String>());
+fn assert_errors(text: &str, expected: Expect) {
+    let problems = import_text(text, &MemoryFiles::default()).expect_err("the file is invalid");
+    let normalized = orca_compose::plain(text.to_owned());
+    expected.assert_eq(&problems.iter().map(|problem| render(problem, &normalized, false)).collect::<String>());
 }
 
 fn service(rest: &str) -> String {
@@ -18,8 +18,8 @@ fn service(rest: &str) -> String {
 }
 
 #[test]
-fn what_is_no_yaml_is_shown_where_it_ends_to_be() {
-    refused(
+fn a_yaml_syntax_error_is_reported_at_its_position() {
+    assert_errors(
         "services:\n\tweb:\n",
         expect![[r#"
         error: invalid YAML: tabs disallowed within this context (block indentation)
@@ -30,7 +30,8 @@ fn what_is_no_yaml_is_shown_where_it_ends_to_be() {
           = hint: indent with spaces: YAML does not allow tabs for indentation
     "#]],
     );
-    refused(
+
+    assert_errors(
         "services:\n  web:\n    image: a: b\n",
         expect![[r#"
         error: invalid YAML: mapping values are not allowed in this context
@@ -41,7 +42,8 @@ fn what_is_no_yaml_is_shown_where_it_ends_to_be() {
           = hint: check the indentation; a value that contains `: ` must be quoted
     "#]],
     );
-    refused(
+
+    assert_errors(
         "services: [\n",
         expect![[r#"
         error: invalid YAML: while parsing a node, did not find expected node content
@@ -54,10 +56,10 @@ fn what_is_no_yaml_is_shown_where_it_ends_to_be() {
 }
 
 #[test]
-fn wrong_keys_and_types_are_all_told_at_once() {
+fn all_invalid_keys_and_types_are_reported_together() {
     let text =
         service("    prots: ['80:80']\n    ports: 80\n    environment: [[a]]\n    mem_limit: lots\n    init: maybe\n");
-    refused(
+    assert_errors(
         &text,
         expect![[r#"
             error: `prots` is not a Compose key
@@ -88,7 +90,8 @@ fn wrong_keys_and_types_are_all_told_at_once() {
               |           ^^^^^
         "#]],
     );
-    refused(
+
+    assert_errors(
         "services:\n  web:\n    image: a\n    image: b\n",
         expect![[r#"
         error: `image` is given twice
@@ -99,7 +102,8 @@ fn wrong_keys_and_types_are_all_told_at_once() {
           = hint: keep one of them
     "#]],
     );
-    refused(
+
+    assert_errors(
         "- a\n- b\n",
         expect![[r#"
         error: expected a mapping with `services`, not a list
@@ -110,7 +114,8 @@ fn wrong_keys_and_types_are_all_told_at_once() {
           = hint: check that this is a Compose file
     "#]],
     );
-    refused(
+
+    assert_errors(
         "",
         expect![[r#"
         error: there are no `services` in this file
@@ -124,12 +129,13 @@ fn wrong_keys_and_types_are_all_told_at_once() {
 }
 
 #[test]
-fn a_mark_at_the_beginning_and_the_line_ends_of_windows_change_nothing() {
+fn a_byte_order_mark_and_windows_line_endings_are_ignored() {
     let text = "services:\n  web:\n    image: web:1\n    ports:\n      - 80:80\n";
-    let plain = read(text, &Texts::default()).unwrap();
+    let unix = import_text(text, &MemoryFiles::default()).unwrap();
     let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
-    assert_eq!(read(&windows, &Texts::default()).unwrap(), plain);
-    refused(
+    assert_eq!(import_text(&windows, &MemoryFiles::default()).unwrap(), unix);
+
+    assert_errors(
         &windows.replace("80:80", "x"),
         expect![[r#"
             error: `x` is not a port
@@ -143,39 +149,43 @@ fn a_mark_at_the_beginning_and_the_line_ends_of_windows_change_nothing() {
 }
 
 #[test]
-fn aliases_that_grow_without_end_are_an_error() {
+fn aliases_that_expand_exponentially_are_an_error() {
     let mut text = String::from("x-a0: &a0 [lol, lol, lol, lol, lol, lol, lol, lol, lol]\n");
     for level in 1..12 {
-        let below = vec![format!("*a{}", level - 1); 9].join(", ");
-        text.push_str(&format!("x-a{level}: &a{level} [{below}]\n"));
+        let aliases = vec![format!("*a{}", level - 1); 9].join(", ");
+        text.push_str(&format!("x-a{level}: &a{level} [{aliases}]\n"));
     }
-    let problems = read(&(text + &service("")), &Texts::default()).unwrap_err();
+
+    let problems = import_text(&(text + &service("")), &MemoryFiles::default()).unwrap_err();
     assert!(problems[0].message.contains("too large"), "{problems:?}");
 
     let deep = format!("x: {}\n", "[".repeat(5000));
-    let problems = read(&deep, &Texts::default()).unwrap_err();
+    let problems = import_text(&deep, &MemoryFiles::default()).unwrap_err();
     assert!(problems[0].message.contains("levels deep"), "{problems:?}");
-    let inside = read("x-a: &a [*a]\n", &Texts::default()).unwrap_err();
-    assert!(!inside.is_empty());
+
+    let self_reference = import_text("x-a: &a [*a]\n", &MemoryFiles::default()).unwrap_err();
+    assert!(!self_reference.is_empty());
 }
 
 #[test]
 fn files_that_refer_to_themselves_are_an_error() {
-    let files = Texts(BTreeMap::from([("a.yaml", "include: [a.yaml]\nservices: {}\n")]));
-    let problems = read("include: [a.yaml]\nservices: {}\n", &files).unwrap_err();
+    let files = MemoryFiles(BTreeMap::from([("a.yaml", "include: [a.yaml]\nservices: {}\n")]));
+    let problems = import_text("include: [a.yaml]\nservices: {}\n", &files).unwrap_err();
     assert!(problems[0].message.contains("more than 64 files"), "{problems:?}");
-    let circle = "services:\n  a:\n    extends: b\n  b:\n    extends: a\n";
-    let problems = read(circle, &Texts::default()).unwrap_err();
+    let cycle = "services:\n  a:\n    extends: b\n  b:\n    extends: a\n";
+    let problems = import_text(cycle, &MemoryFiles::default()).unwrap_err();
     assert!(problems[0].message.contains("extends itself"), "{problems:?}");
 }
 
 #[test]
 fn included_files_keep_their_own_directory() {
-    let files = Texts(BTreeMap::from([
+    let files = MemoryFiles(BTreeMap::from([
         ("db/compose.yaml", "services:\n  db:\n    image: postgres\n    volumes: [./db.conf:/etc/db.conf]\n"),
         ("db/db.conf", "x"),
     ]));
-    let imported = read(&format!("include: [db/compose.yaml]\n{}", service("    depends_on: [db]\n")), &files).unwrap();
+    let imported =
+        import_text(&format!("include: [db/compose.yaml]\n{}", service("    depends_on: [db]\n")), &files).unwrap();
+
     expect![[r#"
         project = "shop"
 
@@ -197,12 +207,13 @@ fn included_files_keep_their_own_directory() {
 }
 
 #[test]
-fn a_secret_of_the_environment_is_named_and_never_shown() {
+fn a_secret_in_the_environment_becomes_a_reference_and_its_value_is_never_shown() {
     let text = service(
         "    environment:\n      API_KEY: very-secret-value\n      OTHER: ${TOKEN:-another-secret-value}\n    command: run \
          --key ${API_TOKEN}\n",
     );
-    let imported = read(&text, &Texts::default()).unwrap();
+    let imported = import_text(&text, &MemoryFiles::default()).unwrap();
+
     expect![[r#"
         project = "shop"
 
@@ -213,6 +224,7 @@ fn a_secret_of_the_environment_is_named_and_never_shown() {
         env = { API_KEY = "${secrets.API_KEY}", OTHER = "${secrets.TOKEN}" }
     "#]]
     .assert_eq(&imported.text);
+
     assert!(!notes(&imported).contains("secret-value"));
     let values: Vec<_> = imported.secrets.into_iter().collect();
     expect![[
