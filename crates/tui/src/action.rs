@@ -14,7 +14,7 @@ pub enum Change {
     Scale(u32),
     Promote,
     Rollback,
-    /// Its volumes are kept.
+    /// Removes the service and keeps its volumes.
     Remove,
     /// Starts a run of a job.
     Run,
@@ -51,4 +51,14 @@ pub enum WebhookAction {
     Test,
     /// Applies those changes.
     Deploy,
+}
+
+/// The reason that a key or a command cannot be executed, as it is shown to the user.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ActionError(pub String);
+
+impl ActionError {
+    pub fn new(message: impl Into<String>) -> ActionError {
+        ActionError(message.into())
+    }
 }

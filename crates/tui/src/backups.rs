@@ -11,7 +11,7 @@ use ratatui::style::Style;
 
 use crate::paint::{DIM, GREEN, RED, YELLOW};
 
-/// The group of the volumes that no node has.
+/// The heading for volumes that are not on any node.
 const NO_NODE: &str = "(no node)";
 
 /// The backups that the cluster lists.
@@ -20,7 +20,7 @@ pub struct BackupListing {
     /// Absent if backups are not configured.
     pub repository: Option<String>,
     pub volumes: Vec<VolumeBackups>,
-    /// Those of this cluster are first.
+    /// The backups of cluster states, with those of this cluster first.
     pub states: Vec<StateBackups>,
     /// The errors of the nodes that could not read the repository.
     pub errors: Vec<String>,
@@ -33,7 +33,7 @@ pub enum BackupSubject {
     State,
 }
 
-/// In order of urgency.
+/// The state of a row's backups. The variants are in ascending order of urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BackupState {
     /// The repository has backups of a volume that no service of this cluster uses.
@@ -56,7 +56,7 @@ pub struct BackupRow {
     /// The size of the latest backup.
     pub bytes: u64,
     /// The number of backups in the repository.
-    pub kept: usize,
+    pub backup_count: usize,
     pub services: Vec<ServiceName>,
     pub details: String,
 }
@@ -79,16 +79,20 @@ impl BackupListing {
         if self.repository.is_none() {
             return Vec::new();
         }
+
+        // The first part of the key sorts volumes without a node last.
         let mut nodes: BTreeMap<(bool, &str), Vec<BackupRow>> = BTreeMap::new();
         for volume in &self.volumes {
             let node = volume.node.as_deref().unwrap_or(NO_NODE);
             nodes.entry((volume.node.is_none(), node)).or_default().push(volume_row(node, volume));
         }
+
         let mut rows = Vec::new();
         for ((_, node), volumes) in nodes {
             rows.push(node_row(node, &volumes));
             rows.extend(volumes);
         }
+
         rows.extend(self.states.first().map(state_row));
         rows
     }
@@ -104,22 +108,23 @@ fn volume_row(node: &str, volume: &VolumeBackups) -> BackupRow {
     let latest = record.last.as_ref().or(volume.snapshots.first());
     let (state, details) = if volume.services.is_empty() {
         (BackupState::Unused, "no service of this cluster uses it".to_owned())
-    } else if let Some(why) = &volume.backup.skipped {
-        (BackupState::Skipped, why.clone())
-    } else if let Some(why) = failure(record) {
-        (BackupState::Failed, why)
+    } else if let Some(reason) = &volume.backup.skipped {
+        (BackupState::Skipped, reason.clone())
+    } else if let Some(reason) = failure(record) {
+        (BackupState::Failed, reason)
     } else if let Some(warning) = latest.and_then(Snapshot::warning) {
         (BackupState::Warning, warning)
     } else {
         success(record, latest.is_some())
     };
+
     BackupRow {
         subject: BackupSubject::Volume(volume.backup.volume.clone()),
         node: node.to_owned(),
         state,
         last: latest.map(|snapshot| snapshot.at),
         bytes: latest.map_or(0, |snapshot| snapshot.bytes),
-        kept: volume.snapshots.len(),
+        backup_count: volume.snapshots.len(),
         services: volume.services.clone(),
         details,
     }
@@ -128,30 +133,33 @@ fn volume_row(node: &str, volume: &VolumeBackups) -> BackupRow {
 fn state_row(state: &StateBackups) -> BackupRow {
     let latest = state.record.last.as_ref().or(state.backups.first());
     let (condition, details) = match failure(&state.record) {
-        Some(why) => (BackupState::Failed, why),
+        Some(reason) => (BackupState::Failed, reason),
         None => success(&state.record, latest.is_some()),
     };
+
     BackupRow {
         subject: BackupSubject::State,
         node: String::new(),
         state: condition,
         last: latest.map(|backup| backup.at),
         bytes: latest.map_or(0, |backup| backup.bytes),
-        kept: state.backups.len(),
+        backup_count: state.backups.len(),
         services: Vec::new(),
         details,
     }
 }
 
+/// The reason that the latest backup, drill or recovery failed, if one did.
 fn failure<B>(record: &Record<B>) -> Option<String> {
     if record.lost {
         return Some("not yet restored after the cluster was recreated".to_owned());
     }
     let drill = record.drill.as_ref().and_then(|drill| drill.why.as_ref());
     let failure = record.failure.as_ref().map(|failure| failure.why.clone());
-    failure.or_else(|| drill.map(|why| format!("cannot be restored: {why}")))
+    failure.or_else(|| drill.map(|reason| format!("cannot be restored: {reason}")))
 }
 
+/// The state and details of a row without a failure.
 fn success<B>(record: &Record<B>, has_backup: bool) -> (BackupState, String) {
     match &record.drill {
         _ if !has_backup => (BackupState::Never, "never backed up".to_owned()),
@@ -162,14 +170,15 @@ fn success<B>(record: &Record<B>, has_backup: bool) -> (BackupState, String) {
 
 fn node_row(node: &str, volumes: &[BackupRow]) -> BackupRow {
     let mut details = vec![count(volumes.len() as u64, "volume")];
-    for (state, words) in [
+    for (state, label) in [
         (BackupState::Failed, "failed"),
         (BackupState::Never, "never backed up"),
         (BackupState::Warning, "with a warning"),
     ] {
         let number = volumes.iter().filter(|volume| volume.state == state).count();
-        details.extend((number > 0).then(|| format!("{number} {words}")));
+        details.extend((number > 0).then(|| format!("{number} {label}")));
     }
+
     let active = volumes.iter().filter(|volume| volume.state >= BackupState::Good);
     BackupRow {
         subject: BackupSubject::Node(node.to_owned()),
@@ -178,7 +187,7 @@ fn node_row(node: &str, volumes: &[BackupRow]) -> BackupRow {
         // A volume without a backup is the oldest.
         last: active.map(|volume| volume.last).min().flatten(),
         bytes: volumes.iter().map(|volume| volume.bytes).sum(),
-        kept: volumes.iter().map(|volume| volume.kept).sum(),
+        backup_count: volumes.iter().map(|volume| volume.backup_count).sum(),
         services: Vec::new(),
         details: details.join(", "),
     }

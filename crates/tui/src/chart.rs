@@ -50,6 +50,12 @@ const SERIES: [Series; 5] = [
     },
 ];
 
+impl Series {
+    fn format_value(&self, value: Option<f64>) -> String {
+        value.map_or_else(|| "-".to_owned(), self.format)
+    }
+}
+
 /// Only the headings are returned if the height leaves no row for each chart.
 pub fn lines(history: &MetricHistory, now: Timestamp, width: usize, height: usize) -> Vec<Line<'static>> {
     let rows = (height.saturating_sub(AXIS_ROWS) / SERIES.len()).saturating_sub(1);
@@ -57,18 +63,20 @@ pub fn lines(history: &MetricHistory, now: Timestamp, width: usize, height: usiz
     for series in &SERIES {
         let values = values(history, series);
         let peak = values.iter().flatten().copied().reduce(f64::max);
-        let shown = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), series.format);
+
         lines.push(Line::from(vec![
             Span::styled(format!("{:<12} ", series.name), BOLD),
-            Span::raw(format!("{:<10}", shown(values.last().copied().flatten()))),
-            Span::styled(format!(" max {}", shown(peak)), DIM),
+            Span::raw(format!("{:<10}", series.format_value(values.last().copied().flatten()))),
+            Span::styled(format!(" max {}", series.format_value(peak)), DIM),
         ]));
         let bars = bars(&columns(&values, width), peak.unwrap_or(0.0), rows);
         lines.extend(bars.into_iter().map(|row| Line::from(Span::styled(row, series.style))));
     }
+
     if rows > 0 {
-        lines.extend([axis(history, width), labels(history, width)]);
+        lines.extend([axis(history, width), axis_labels(history, width)]);
     }
+
     lines.extend(history.deploys.last().map(|deploy| latest_deploy(deploy, now)));
     lines
 }
@@ -92,26 +100,32 @@ fn values(history: &MetricHistory, series: &Series) -> Vec<Option<f64>> {
     values
 }
 
+/// Resamples the values to one for each column, by taking their maximum.
 fn columns(values: &[Option<f64>], width: usize) -> Vec<Option<f64>> {
-    let column = |x: usize| {
-        let start = x * values.len() / width;
-        let end = ((x + 1) * values.len() / width).max(start + 1);
-        values[start..end].iter().flatten().copied().reduce(f64::max)
-    };
-    (0..width).map(column).collect()
+    (0..width)
+        .map(|x| {
+            let start = x * values.len() / width;
+            let end = ((x + 1) * values.len() / width).max(start + 1);
+            values[start..end].iter().flatten().copied().reduce(f64::max)
+        })
+        .collect()
 }
 
 /// The rows of one chart, from the top.
 fn bars(columns: &[Option<f64>], peak: f64, rows: usize) -> Vec<String> {
-    let cell = |value: Option<f64>, row: usize| match value {
+    (0..rows).rev().map(|row| columns.iter().map(|value| bar_cell(*value, peak, row, rows)).collect()).collect()
+}
+
+/// The character of one bar in `row`, which is counted from the bottom.
+fn bar_cell(value: Option<f64>, peak: f64, row: usize, rows: usize) -> char {
+    match value {
         Some(value) if value > 0.0 => {
             let eighths = (value / peak * (8 * rows) as f64).ceil() as usize;
             BLOCKS[eighths.saturating_sub(8 * row).min(8)]
         }
         Some(_) if row == 0 => '_',
         Some(_) | None => ' ',
-    };
-    (0..rows).rev().map(|row| columns.iter().map(|value| cell(*value, row)).collect()).collect()
+    }
 }
 
 fn period(history: &MetricHistory) -> Duration {
@@ -124,14 +138,15 @@ fn axis(history: &MetricHistory, width: usize) -> Line<'static> {
     for deploy in &history.deploys {
         let age = history.end.since(deploy.at).as_secs_f64() / period(history).as_secs_f64();
         if let Some(x) = width.checked_sub(1 + (age * width as f64) as usize) {
-            cells[x] = Span::styled("▲", outcome(deploy).0);
+            cells[x] = Span::styled("▲", outcome_label(deploy).0);
         }
     }
     Line::from(cells)
 }
 
-fn labels(history: &MetricHistory, width: usize) -> Line<'static> {
-    let (start, middle) = (format!("-{}", age(period(history))), format!("-{}", age(period(history) / 2)));
+fn axis_labels(history: &MetricHistory, width: usize) -> Line<'static> {
+    let start = format!("-{}", age(period(history)));
+    let middle = format!("-{}", age(period(history) / 2));
     let left = (width / 2).saturating_sub(middle.len() / 2);
     let right = width.saturating_sub(left + middle.len());
     Line::from(Span::styled(format!("{start:<left$}{middle}{:>right$}", "now"), DIM))
@@ -139,12 +154,12 @@ fn labels(history: &MetricHistory, width: usize) -> Line<'static> {
 
 fn latest_deploy(deploy: &DeployMarker, now: Timestamp) -> Line<'static> {
     let DeployMarker { at, service, revision, note, .. } = deploy;
-    let (style, result) = outcome(deploy);
+    let (style, result) = outcome_label(deploy);
     let text = format!(" {service} {revision}, {} ago: {}{result}", age(now.since(*at)), clean(note));
     Line::from(vec![Span::styled("▲", style), Span::raw(text)])
 }
 
-fn outcome(deploy: &DeployMarker) -> (Style, &'static str) {
+fn outcome_label(deploy: &DeployMarker) -> (Style, &'static str) {
     match deploy.outcome {
         None | Some(Outcome::Done) => (CYAN, ""),
         Some(Outcome::RolledBack) => (YELLOW, " (rolled back)"),

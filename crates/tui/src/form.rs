@@ -8,14 +8,14 @@ use ratatui::crossterm::event::KeyCode;
 use ratatui::text::{Line, Span};
 use unicode_width::UnicodeWidthStr as _;
 
-use crate::action::WebhookAction;
+use crate::action::{ActionError, WebhookAction};
 use crate::paint::{BOLD, CYAN, DIM, PLAIN, clean};
 use crate::rows::{WebhookKind, WebhookRow};
 
 /// The width of the labels.
-const LABEL: usize = 12;
-/// Longer than any valid value, in bytes.
-const VALUE_MAX: usize = 1_000;
+const LABEL_WIDTH: usize = 12;
+/// The maximum length of a value in bytes, which exceeds that of any valid value.
+const VALUE_BYTES_MAX: usize = 1_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Field {
@@ -33,6 +33,7 @@ pub struct WebhookForm {
     is_new: bool,
     repository: String,
     branch: String,
+    /// A push deploys the projects in the repository, instead of redeploying one service.
     is_infra: bool,
     /// The name of the webhook, or of the service that it redeploys.
     name: String,
@@ -60,7 +61,7 @@ impl WebhookForm {
         }
     }
 
-    pub fn of(webhook: &WebhookRow) -> WebhookForm {
+    pub fn from_row(webhook: &WebhookRow) -> WebhookForm {
         let WebhookSettings { repo, branch, path, credential, role } = &webhook.settings;
         WebhookForm {
             is_new: false,
@@ -98,7 +99,8 @@ impl WebhookForm {
 
     /// Handles every key except Enter and Escape.
     pub fn press(&mut self, code: KeyCode, control: bool) {
-        let (fields, position) = (self.fields(), self.position());
+        let fields = self.fields();
+        let position = self.position();
         let toggles = matches!(code, KeyCode::Char(' ') | KeyCode::Left | KeyCode::Right);
         match (code, self.focus) {
             (KeyCode::Tab | KeyCode::Down, _) => self.focus = fields[(position + 1) % fields.len()],
@@ -114,12 +116,12 @@ impl WebhookForm {
     }
 
     /// Returns the webhook's name and the action. After an error, the invalid field has the focus.
-    pub fn submit(&mut self) -> Result<(String, WebhookAction), String> {
+    pub fn submit(&mut self) -> Result<(String, WebhookAction), ActionError> {
         let parsed = self.parse();
         self.is_sending = parsed.is_ok();
         parsed.map_err(|(field, message)| {
             self.focus = field;
-            message
+            ActionError(message)
         })
     }
 
@@ -127,6 +129,7 @@ impl WebhookForm {
         if self.repository.trim().is_empty() {
             return Err((Field::Repository, "enter a repository, such as myorg/infra".to_owned()));
         }
+
         let repo = self.repository.trim().parse::<Repo>().map_err(|error| (Field::Repository, error.to_string()))?;
         let branch = self.branch.trim().parse::<Branch>().map_err(|error| (Field::Branch, error.to_string()))?;
         let name = match self.name.trim() {
@@ -134,17 +137,33 @@ impl WebhookForm {
             "" => return Err((Field::Name, "enter the service that a push redeploys".to_owned())),
             name => name,
         };
-        let of_infra = |text: &str| Some(text.trim().to_owned()).filter(|text| self.is_infra && !text.is_empty());
-        let credential = of_infra(&self.credential).map(|name| name.parse::<SecretName>()).transpose();
+
+        let credential = self.infra_value(&self.credential).map(|name| name.parse::<SecretName>()).transpose();
         let credential = credential.map_err(|error| (Field::Credential, error.to_string()))?;
         let role = if self.is_admin { Role::Admin } else { Role::Deployer };
-        let settings = Box::new(WebhookSettings { repo, branch, path: of_infra(&self.path), credential, role });
+        let settings = Box::new(WebhookSettings { repo, branch, path: self.infra_value(&self.path), credential, role });
+
         let action = match (self.is_new, self.is_infra) {
             (true, true) => WebhookAction::AddInfra(settings),
             (true, false) => WebhookAction::AddService(settings),
             (false, _) => WebhookAction::Edit(settings),
         };
+
         Ok((name.to_owned(), action))
+    }
+
+    /// The trimmed value of an optional field that only webhooks for infrastructure repositories have.
+    fn infra_value(&self, text: &str) -> Option<String> {
+        Some(text.trim().to_owned()).filter(|text| self.is_infra && !text.is_empty())
+    }
+
+    fn field_line(&self, field: Field, value_width: usize) -> Line<'static> {
+        let (label, value, _) = self.describe(field);
+        let style = if field == self.focus { CYAN.patch(BOLD) } else { DIM };
+        Line::from(vec![
+            Span::styled(format!("{label:<LABEL_WIDTH$}"), style),
+            Span::styled(tail(value, value_width), PLAIN),
+        ])
     }
 
     /// The label, the value and the explanation of a field.
@@ -167,13 +186,10 @@ impl WebhookForm {
 
     /// The visible rows, and the cursor's column and row.
     pub fn lines(&self, width: usize, height: usize) -> (Vec<Line<'static>>, (usize, usize)) {
-        let room = width.saturating_sub(LABEL + 1);
-        let line = |field: Field| {
-            let (label, value, _) = self.describe(field);
-            let style = if field == self.focus { CYAN.patch(BOLD) } else { DIM };
-            Line::from(vec![Span::styled(format!("{label:<LABEL$}"), style), Span::styled(tail(value, room), PLAIN)])
-        };
-        let mut lines: Vec<Line<'static>> = self.fields().into_iter().map(line).collect();
+        let value_width = width.saturating_sub(LABEL_WIDTH + 1);
+
+        let mut lines: Vec<Line<'static>> =
+            self.fields().into_iter().map(|field| self.field_line(field, value_width)).collect();
         let position = self.position();
         let column = lines[position].width();
         let hint = if self.is_sending { "saving" } else { self.describe(self.focus).2 };
@@ -189,7 +205,7 @@ fn edit(value: &mut String, code: KeyCode, control: bool) {
             value.pop();
         }
         KeyCode::Char('u') if control => value.clear(),
-        KeyCode::Char(c) if !control && !c.is_control() && value.len() < VALUE_MAX => value.push(c),
+        KeyCode::Char(c) if !control && !c.is_control() && value.len() < VALUE_BYTES_MAX => value.push(c),
         _ => {}
     }
 }
@@ -197,6 +213,6 @@ fn edit(value: &mut String, code: KeyCode, control: bool) {
 /// The end of a value, because that is where typing continues.
 fn tail(value: &str, width: usize) -> String {
     let value = clean(value);
-    let start = value.char_indices().map(|(at, _)| at).find(|at| value[*at..].width() <= width);
+    let start = value.char_indices().map(|(offset, _)| offset).find(|offset| value[*offset..].width() <= width);
     value[start.unwrap_or(value.len())..].to_owned()
 }

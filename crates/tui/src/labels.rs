@@ -11,6 +11,7 @@ use ratatui::style::Style;
 
 use crate::paint::{BLUE, CYAN, DIM, GREEN, MAGENTA, RED, YELLOW};
 
+/// The style, symbol and label of a service's state.
 pub fn state(state: ServiceState) -> (Style, &'static str, &'static str) {
     match state {
         ServiceState::Running => (GREEN, "●", "running"),
@@ -51,30 +52,33 @@ pub fn phase(replica: &ReplicaStatus) -> (Style, String) {
         Phase::Unknown => YELLOW,
         Phase::Ended | Phase::Stopping | Phase::Gone => DIM,
     };
-    let word = match replica.phase {
+
+    let label = match replica.phase {
         Phase::Ready if replica.once => "running once",
         Phase::Ready if replica.leaving => "draining",
         Phase::Unknown => "unknown, no recent report",
         phase => phase_word(phase),
     };
-    (style, replica.pulling.map_or_else(|| word.to_owned(), |pulling| pulling.to_string()))
+
+    (style, replica.pulling.map_or_else(|| label.to_owned(), |pulling| pulling.to_string()))
 }
 
-/// `alive`, `unreachable (12s)`, and whether the node is draining.
-pub fn condition(node: &NodeStatus, silent: Option<Duration>) -> (Style, String) {
-    let silent = || silent.map_or_else(String::new, |span| format!(" ({})", age(span)));
-    let (style, word) = match node.condition {
+/// A node's condition, such as `alive` or `unreachable (12s)`, and whether the node is draining.
+pub fn condition(node: &NodeStatus, since_last_report: Option<Duration>) -> (Style, String) {
+    let suffix = since_last_report.map_or_else(String::new, |duration| format!(" ({})", age(duration)));
+    let (style, label) = match node.condition {
         NodeCondition::Alive => (GREEN, "alive".to_owned()),
-        NodeCondition::Suspect => (YELLOW, format!("unreachable{}", silent())),
-        NodeCondition::Dead => (RED, format!("dead{}", silent())),
+        NodeCondition::Suspect => (YELLOW, format!("unreachable{}", suffix)),
+        NodeCondition::Dead => (RED, format!("dead{}", suffix)),
         NodeCondition::Unknown => (YELLOW, "unknown".to_owned()),
         NodeCondition::Unheard => (YELLOW, "no report yet".to_owned()),
     };
+
     match (node.duty, node.replicas) {
-        (Availability::Serve, _) => (style, word),
-        (Availability::Drain, 0) => (YELLOW, format!("{word}, drained")),
-        (Availability::Drain, _) => (YELLOW, format!("{word}, draining")),
-        (Availability::Leave, _) => (YELLOW, format!("{word}, leaving")),
+        (Availability::Serve, _) => (style, label),
+        (Availability::Drain, 0) => (YELLOW, format!("{label}, drained")),
+        (Availability::Drain, _) => (YELLOW, format!("{label}, draining")),
+        (Availability::Leave, _) => (YELLOW, format!("{label}, leaving")),
     }
 }
 
@@ -97,10 +101,10 @@ pub fn replica(id: u64) -> Style {
 }
 
 /// An age in at most four columns: `45s`, `12m`, `2h`, `99d`, `3y`.
-pub fn brief_age(span: Duration) -> String {
-    match span.as_secs() {
+pub fn brief_age(duration: Duration) -> String {
+    match duration.as_secs() {
         seconds @ 60..=3_599 => format!("{}m", seconds / 60),
         seconds if seconds >= 1_000 * 86_400 => format!("{}y", seconds / (365 * 86_400)),
-        _ => age(span),
+        _ => age(duration),
     }
 }

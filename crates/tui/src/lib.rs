@@ -33,7 +33,7 @@ pub use self::rows::{CertificateRow, ContextRow, SecretRow, WebhookKind, Webhook
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Intent {
     Quit,
-    /// Send one request; the response is a [`ModelUpdate`].
+    /// Send one request. The response is a [`ModelUpdate`].
     Load(Load),
     /// Follow these logs instead of the previous ones.
     Read(LogSelector),

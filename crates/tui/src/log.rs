@@ -11,8 +11,8 @@ use crate::paint::{DIM, PLAIN, RED, clean, wrap};
 
 /// The oldest line is dropped beyond this limit; `orca logs` shows all lines.
 const LINES_MAX: usize = 5_000;
-/// Characters of a line that are kept: a few screens of them.
-const LINE_MAX: usize = 8_000;
+/// The maximum number of characters that are kept of a line, which fills a few screens.
+const LINE_CHARS_MAX: usize = 8_000;
 
 /// Selects the logs to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,11 +41,11 @@ pub struct LogRow {
 pub struct Log {
     rows: VecDeque<LogRow>,
     /// The number of lines dropped from the front.
-    gone: u64,
+    dropped: u64,
     /// The absolute index of the bottom line; `None` while following new lines.
     bottom: Option<u64>,
-    /// Columns of the longest name of a replica so far.
-    label: usize,
+    /// The width of the longest replica name so far.
+    label_width: usize,
     pub times: bool,
     /// Long lines are wrapped instead of truncated.
     pub wraps: bool,
@@ -54,19 +54,21 @@ pub struct Log {
 }
 
 impl Log {
-    pub fn new(before: &Log) -> Log {
-        Log { times: before.times, wraps: before.wraps, ..Log::default() }
+    /// An empty log with the display settings of the previous one.
+    pub fn new(previous: &Log) -> Log {
+        Log { times: previous.times, wraps: previous.wraps, ..Log::default() }
     }
 
     pub fn add(&mut self, rows: Vec<LogRow>) {
         for row in rows {
-            self.label = self.label.max(row.replica.to_string().len());
+            self.label_width = self.label_width.max(row.replica.to_string().len());
             if self.rows.len() >= LINES_MAX {
                 self.rows.pop_front();
-                self.gone += 1;
+                self.dropped += 1;
             }
             let text = clean(row.text.trim_end_matches(['\n', '\r']));
-            let text = text.char_indices().nth(LINE_MAX).map_or(text.as_str(), |(end, _)| &text[..end]).to_owned();
+            let text =
+                text.char_indices().nth(LINE_CHARS_MAX).map_or(text.as_str(), |(end, _)| &text[..end]).to_owned();
             self.rows.push_back(LogRow { text, ..row });
         }
     }
@@ -79,18 +81,18 @@ impl Log {
         self.rows.len()
     }
 
-    /// Scrolls by `by` matching lines. Reaching the last line resumes following.
-    pub fn scroll(&mut self, by: isize, filter: &str) {
-        let shown: Vec<usize> = self.matching(filter).collect();
-        let Some(last) = shown.len().checked_sub(1) else { return };
+    /// Scrolls by `delta` matching lines. Reaching the last line resumes following.
+    pub fn scroll(&mut self, delta: isize, filter: &str) {
+        let matching: Vec<usize> = self.matching(filter).collect();
+        let Some(last) = matching.len().checked_sub(1) else { return };
         let bottom = self.bottom_index();
-        let at = shown.partition_point(|index| *index <= bottom).saturating_sub(1);
-        let to = at.saturating_add_signed(by).min(last);
-        self.bottom = (to < last).then(|| self.gone + shown[to] as u64);
+        let position = matching.partition_point(|index| *index <= bottom).saturating_sub(1);
+        let target = position.saturating_add_signed(delta).min(last);
+        self.bottom = (target < last).then(|| self.dropped + matching[target] as u64);
     }
 
     pub fn show_first(&mut self) {
-        self.bottom = Some(self.gone);
+        self.bottom = Some(self.dropped);
     }
 
     pub fn follow(&mut self) {
@@ -99,7 +101,7 @@ impl Log {
 
     fn bottom_index(&self) -> usize {
         let last = self.rows.len().saturating_sub(1);
-        let bottom = self.bottom.map(|bottom| usize::try_from(bottom.saturating_sub(self.gone)).unwrap_or(last));
+        let bottom = self.bottom.map(|bottom| usize::try_from(bottom.saturating_sub(self.dropped)).unwrap_or(last));
         bottom.map_or(last, |bottom| bottom.min(last))
     }
 
@@ -122,28 +124,34 @@ impl Log {
         if self.rows.is_empty() {
             return Vec::new();
         }
+
         let bottom = self.bottom_index();
-        let lines = |index: usize| {
-            let line = self.line(&self.rows[index], date);
-            if self.wraps { wrap(&line, width) } else { vec![line] }
-        };
-        let mut above: Vec<Line<'static>> = Vec::new();
+
+        let mut lines: Vec<Line<'static>> = Vec::new();
         for index in (0..=bottom).rev().filter(|index| self.matches(*index, filter)) {
-            above.extend(lines(index).into_iter().rev());
-            if above.len() >= height {
+            lines.extend(self.screen_rows(index, width, date).into_iter().rev());
+            if lines.len() >= height {
                 break;
             }
         }
-        above.truncate(height);
-        above.reverse();
+
+        lines.truncate(height);
+        lines.reverse();
         for index in (bottom + 1..self.rows.len()).filter(|index| self.matches(*index, filter)) {
-            if above.len() >= height {
+            if lines.len() >= height {
                 break;
             }
-            above.extend(lines(index));
+            lines.extend(self.screen_rows(index, width, date));
         }
-        above.truncate(height);
-        above
+
+        lines.truncate(height);
+        lines
+    }
+
+    /// The rows that one log line takes on the screen.
+    fn screen_rows(&self, index: usize, width: usize, date: fn(Timestamp) -> String) -> Vec<Line<'static>> {
+        let line = self.line(&self.rows[index], date);
+        if self.wraps { wrap(&line, width) } else { vec![line] }
     }
 
     fn line(&self, row: &LogRow, date: fn(Timestamp) -> String) -> Line<'static> {
@@ -151,12 +159,14 @@ impl Log {
         if self.times {
             spans.push(Span::styled(format!("{} ", date(row.at)), DIM));
         }
+
         spans.push(Span::styled(
-            format!("{:<1$} ", row.replica.to_string(), self.label),
+            format!("{:<1$} ", row.replica.to_string(), self.label_width),
             labels::replica(row.replica.0),
         ));
         spans.push(Span::styled("| ", if row.stream == Stream::Err { RED } else { DIM }));
         spans.push(Span::styled(row.text.clone(), PLAIN));
+
         Line::from(spans)
     }
 }

@@ -10,15 +10,15 @@ use ratatui::text::{Line, Span};
 use crate::action::BackupAction;
 use crate::paint::{BOLD, CYAN, DIM, GREEN, RED, YELLOW, clean};
 
-/// More steps than any screen shows.
+/// The number of steps that are kept, which is more than any screen shows.
 const STEPS_MAX: usize = 64;
 /// The width of the progress bar.
-const BAR: u64 = 20;
+const BAR_WIDTH: u64 = 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OperationStep {
     Note(String),
-    /// In bytes. The total is 0 if it is unknown.
+    /// The progress of one volume in bytes. The total is 0 if it is unknown.
     Progress {
         volume: String,
         done: u64,
@@ -67,6 +67,7 @@ impl Operation {
             BackupAction::Drill(None) => "Drill of all volumes".to_owned(),
             BackupAction::Restore(service, _) => format!("Restore of {service}"),
         };
+
         Operation {
             title,
             started: now,
@@ -98,16 +99,19 @@ impl Operation {
             OperationStep::Warning(text) => self.warnings.add(text),
             OperationStep::Failed(text) => self.failures.add(text),
         }
+
         self.drop_progress();
         if self.steps.len() >= STEPS_MAX {
             self.steps.pop_front();
         }
+
         self.steps.push_back(step);
     }
 
     pub fn end(&mut self, interruption: Option<&str>, now: Timestamp) {
         self.drop_progress();
-        (self.ended, self.interruption) = (Some(now), interruption.map(clean));
+        self.ended = Some(now);
+        self.interruption = interruption.map(clean);
     }
 
     fn drop_progress(&mut self) {
@@ -118,13 +122,13 @@ impl Operation {
 
     /// The state or the result, as the continuation of the title.
     pub fn outcome(&self, now: Timestamp) -> String {
-        let took = age(self.ended.unwrap_or(now).since(self.started));
+        let elapsed = age(self.ended.unwrap_or(now).since(self.started));
         match (&self.interruption, &self.failures.first, &self.warnings.first) {
-            _ if self.is_running() => format!("is running ({took})"),
-            (Some(why), _, _) => format!("has an unknown result: {why}"),
+            _ if self.is_running() => format!("is running ({elapsed})"),
+            (Some(reason), _, _) => format!("has an unknown result: {reason}"),
             (None, Some(first), _) => format!("failed with {}: {first}", count(self.failures.count, "error")),
             (None, None, Some(first)) => format!("finished with {}: {first}", count(self.warnings.count, "warning")),
-            (None, None, None) if self.has_result => format!("finished in {took}"),
+            (None, None, None) if self.has_result => format!("finished in {elapsed}"),
             (None, None, None) => "found no volume".to_owned(),
         }
     }
@@ -137,30 +141,37 @@ impl Operation {
             (false, false) if self.warnings.count > 0 => YELLOW,
             (false, false) => GREEN,
         };
+
         let heading = vec![Span::styled(format!("{} ", self.title), BOLD), Span::styled(self.outcome(now), style)];
         let hidden = self.steps.len().saturating_sub(rows_max.saturating_sub(1));
-        std::iter::once(Line::from(heading)).chain(self.steps.iter().skip(hidden).map(line)).take(rows_max).collect()
+        std::iter::once(Line::from(heading))
+            .chain(self.steps.iter().skip(hidden).map(step_line))
+            .take(rows_max)
+            .collect()
     }
 }
 
-fn line(step: &OperationStep) -> Line<'static> {
-    let marked = |mark: Span<'static>, text: &str| Line::from(vec![mark, Span::raw(clean(text))]);
+fn step_line(step: &OperationStep) -> Line<'static> {
     match step {
         OperationStep::Note(text) => Line::from(Span::styled(format!("  {}", clean(text)), DIM)),
-        OperationStep::Done(text) => marked(Span::styled("✔ ", GREEN), text),
-        OperationStep::Warning(text) => marked(Span::styled("▲ ", YELLOW), text),
-        OperationStep::Failed(text) => marked(Span::styled("✖ ", RED), text),
+        OperationStep::Done(text) => marked_line(Span::styled("✔ ", GREEN), text),
+        OperationStep::Warning(text) => marked_line(Span::styled("▲ ", YELLOW), text),
+        OperationStep::Failed(text) => marked_line(Span::styled("✖ ", RED), text),
         OperationStep::Progress { volume, done, total: 0 } => {
             Line::raw(format!("  {}  {}", clean(volume), Memory(*done)))
         }
         OperationStep::Progress { volume, done, total } => {
-            let full = (done.saturating_mul(BAR) / total).min(BAR);
+            let filled = (done.saturating_mul(BAR_WIDTH) / total).min(BAR_WIDTH);
             Line::from(vec![
                 Span::raw(format!("  {}  ", clean(volume))),
-                Span::styled("■".repeat(full as usize), CYAN),
-                Span::styled("·".repeat((BAR - full) as usize), DIM),
+                Span::styled("■".repeat(filled as usize), CYAN),
+                Span::styled("·".repeat((BAR_WIDTH - filled) as usize), DIM),
                 Span::raw(format!(" {} of {}", Memory(*done), Memory(*total))),
             ])
         }
     }
+}
+
+fn marked_line(mark: Span<'static>, text: &str) -> Line<'static> {
+    Line::from(vec![mark, Span::raw(clean(text))])
 }

@@ -9,6 +9,7 @@ use crate::paint::wrap;
 pub enum Page {
     /// A service's status, problems, replicas, revisions and the cost of each rollout.
     Service(ServiceName),
+    /// The diagnosis of a service, as `orca why` shows it.
     Why(ServiceName),
     /// The specification, as a `service.toml`.
     Spec(ServiceName),
@@ -34,8 +35,9 @@ impl Page {
 #[derive(Debug, Default)]
 pub struct PageText {
     lines: Vec<Line<'static>>,
-    /// Wrapped to the current width, which only changes with the terminal's size.
+    /// The lines wrapped to the current width, which only changes with the terminal's size.
     rows: Vec<Line<'static>>,
+    /// The index of the first visible row.
     pub top: usize,
 }
 
@@ -44,16 +46,16 @@ impl PageText {
         // The text is supplied for every frame, and wrapping a long one is slow.
         if self.lines != lines {
             self.lines = lines;
-            self.fit(width);
+            self.rewrap(width);
         }
     }
 
-    pub fn fit(&mut self, width: usize) {
+    pub fn rewrap(&mut self, width: usize) {
         self.rows = self.lines.iter().flat_map(|line| wrap(line, width)).collect();
     }
 
-    /// Keeps the last screen full.
-    pub fn settle(&mut self, filter: &str, height: usize) {
+    /// Limits the scroll position, so that the last screen is full.
+    pub fn clamp_scroll(&mut self, filter: &str, height: usize) {
         self.top = self.top.min(self.count(filter).saturating_sub(height));
     }
 

@@ -20,10 +20,10 @@ pub const CYAN: Style = Style::new().fg(Color::Cyan);
 pub const SELECTED: Style = Style::new().add_modifier(Modifier::REVERSED);
 
 const TAB: &str = "    ";
-/// Stands for a character that is not shown.
-const HIDDEN: char = '\u{fffd}';
+/// Replaces a control character.
+const REPLACEMENT: char = '\u{fffd}';
 /// Wrapped rows are aligned with the text after the label, if that text starts within this many columns.
-const HANG_MAX: usize = 18;
+const HANGING_INDENT_MAX: usize = 18;
 
 /// A line in one style.
 pub fn text<'a>(style: Style, text: impl Into<Cow<'a, str>>) -> Line<'a> {
@@ -32,7 +32,7 @@ pub fn text<'a>(style: Style, text: impl Into<Cow<'a, str>>) -> Line<'a> {
 
 /// Returns text that a terminal prints without interpreting it. Colour escape sequences are removed.
 pub fn clean(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut cleaned = String::with_capacity(text.len());
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
         match c {
@@ -42,26 +42,27 @@ pub fn clean(text: &str) -> String {
                 while chars.next_if(|c| ('\x20'..='\x3f').contains(c)).is_some() {}
                 chars.next_if(|c| ('\x40'..='\x7e').contains(c));
             }
-            '\t' => shown.push_str(TAB),
-            '\n' => shown.push(' '),
+            '\t' => cleaned.push_str(TAB),
+            '\n' => cleaned.push(' '),
             '\r' => {}
-            c if is_obeyed(c) => shown.push(HIDDEN),
-            c => shown.push(c),
+            c if is_control(c) => cleaned.push(REPLACEMENT),
+            c => cleaned.push(c),
         }
     }
-    shown
+
+    cleaned
 }
 
-/// Control characters, including those that change the text direction.
-fn is_obeyed(c: char) -> bool {
+/// Whether a terminal would interpret the character. This includes characters that change the text direction.
+fn is_control(c: char) -> bool {
     c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Sanitizes a finished frame, so that control characters that a view missed do not reach the terminal.
-pub fn secure(buffer: &mut Buffer, colour: bool) {
+pub fn sanitize_frame(buffer: &mut Buffer, colour: bool) {
     for cell in &mut buffer.content {
-        if cell.symbol().chars().any(is_obeyed) {
-            cell.set_char(HIDDEN);
+        if cell.symbol().chars().any(is_control) {
+            cell.set_char(REPLACEMENT);
         }
         if !colour {
             cell.set_fg(Color::Reset).set_bg(Color::Reset);
@@ -70,7 +71,7 @@ pub fn secure(buffer: &mut Buffer, colour: bool) {
 }
 
 /// Writes a line, with a marker if it is truncated.
-pub fn put(buffer: &mut Buffer, x: u16, y: u16, line: &Line<'_>, width: u16) {
+pub fn draw_line(buffer: &mut Buffer, x: u16, y: u16, line: &Line<'_>, width: u16) {
     if width == 0 {
         return;
     }
@@ -88,35 +89,44 @@ pub fn wrap(line: &Line<'_>, width: usize) -> Vec<Line<'static>> {
     let styled: Vec<(char, Style)> =
         line.spans.iter().flat_map(|span| span.content.chars().map(|c| (c, span.style))).collect();
     let width = width.max(1);
-    if styled.iter().map(|(c, _)| columns(*c)).sum::<usize>() <= width {
-        return vec![joined(&styled, 0)];
+    if styled.iter().map(|(c, _)| char_width(*c)).sum::<usize>() <= width {
+        return vec![build_line(&styled, 0)];
     }
+
     let text: String = styled.iter().map(|(c, _)| *c).collect();
-    let hang = hang(&text).min(width / 2);
-    let (mut rows, mut rest) = (Vec::new(), &styled[..]);
+    let continuation_indent = hanging_indent(&text).min(width / 2);
+
+    let mut rows = Vec::new();
+    let mut rest = &styled[..];
     while !rest.is_empty() {
-        let indent = if rows.is_empty() { 0 } else { hang };
-        let (mut used, mut end, mut space) = (indent, 0, None);
+        let indent = if rows.is_empty() { 0 } else { continuation_indent };
+
+        let mut used = indent;
+        let mut end = 0;
+        let mut space = None;
         while let Some((c, _)) = rest.get(end) {
-            if used + columns(*c) > width {
+            if used + char_width(*c) > width {
                 break;
             }
-            // Not in front of the first word.
+            // A row is never broken before its first word.
             if *c == ' ' && rest[..end].iter().any(|(c, _)| *c != ' ') {
                 space = Some(end);
             }
-            used += columns(*c);
+            used += char_width(*c);
             end += 1;
         }
-        let is_over = end == rest.len();
-        // A character that is wider than the screen would never fit.
-        let cut = if is_over || rest[end].0 == ' ' { end } else { space.unwrap_or(end) }.max(1);
-        rows.push(joined(&rest[..cut], indent));
+
+        let is_last_row = end == rest.len();
+        // Each row takes at least one character, because one that is wider than the screen would never fit.
+        let cut = if is_last_row || rest[end].0 == ' ' { end } else { space.unwrap_or(end) }.max(1);
+        rows.push(build_line(&rest[..cut], indent));
         rest = &rest[cut..];
+
         while let [(' ', _), after @ ..] = rest {
             rest = after;
         }
     }
+
     rows
 }
 
@@ -128,26 +138,26 @@ pub fn contains(text: &str, part: &str) -> bool {
     part.is_empty() || text.as_bytes().windows(part.len()).any(|window| window.eq_ignore_ascii_case(part.as_bytes()))
 }
 
-fn columns(c: char) -> usize {
+fn char_width(c: char) -> usize {
     c.width().unwrap_or(0)
 }
 
 /// The offset of the text after leading spaces and a label.
-fn hang(text: &str) -> usize {
-    let own = text.len() - text.trim_start_matches(' ').len();
-    let label = text[own..].find("  ").map(|end| own + end).and_then(|end| {
-        let behind = text[end..].trim_start_matches(' ');
-        (!behind.is_empty()).then(|| text[..text.len() - behind.len()].width())
+fn hanging_indent(text: &str) -> usize {
+    let leading_spaces = text.len() - text.trim_start_matches(' ').len();
+    let label = text[leading_spaces..].find("  ").map(|end| leading_spaces + end).and_then(|end| {
+        let after_label = text[end..].trim_start_matches(' ');
+        (!after_label.is_empty()).then(|| text[..text.len() - after_label.len()].width())
     });
-    label.filter(|begin| *begin <= HANG_MAX).unwrap_or(own)
+    label.filter(|offset| *offset <= HANGING_INDENT_MAX).unwrap_or(leading_spaces)
 }
 
-fn joined(styled: &[(char, Style)], indent: usize) -> Line<'static> {
+fn build_line(styled: &[(char, Style)], indent: usize) -> Line<'static> {
     let mut spans: Vec<Span<'static>> = Vec::new();
     if indent > 0 {
         spans.push(Span::raw(" ".repeat(indent)));
     }
-    for run in styled.chunk_by(|(_, one), (_, other)| one == other) {
+    for run in styled.chunk_by(|(_, left), (_, right)| left == right) {
         spans.push(Span::styled(run.iter().map(|(c, _)| *c).collect::<String>(), run[0].1));
     }
     Line::from(spans)
@@ -162,14 +172,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_is_never_obeyed() {
+    fn control_sequences_are_removed_or_replaced() {
         assert_eq!(clean("\x1b[1;31mred\x1b[0m\tend\r\n"), "red    end ");
         assert_eq!(clean("a\x1b]0;title\x07b\u{202e}c\u{9b}2J"), "a\u{fffd}]0;title\u{fffd}b\u{fffd}c\u{fffd}2J");
         assert_eq!(clean("cut \x1b[3"), "cut ");
     }
 
     #[test]
-    fn a_long_line_is_broken_below_its_text() {
+    fn a_long_line_is_wrapped_with_a_hanging_indent() {
         assert_eq!(
             wrapped("  why   it exits with code 1 after 0.3 s", 24),
             ["  why   it exits with", "        code 1 after 0.3", "        s"]

@@ -9,7 +9,9 @@ use ratatui::text::Line;
 pub struct SecretRow {
     pub name: String,
     pub version: u32,
+    /// When the secret was last set.
     pub at: Timestamp,
+    /// The user who last set the secret.
     pub by: String,
     pub used_by: Vec<ServiceName>,
     /// Settings that refer to it, such as `[ai]`.
@@ -22,7 +24,7 @@ pub struct CertificateRow {
     pub services: Vec<ServiceName>,
     pub not_after: Option<Timestamp>,
     pub issuer: Line<'static>,
-    /// Its error or next action.
+    /// The certificate's error, or its next renewal or other action.
     pub next: Line<'static>,
 }
 
@@ -34,7 +36,7 @@ pub struct WebhookRow {
     pub settings: WebhookSettings,
     pub kind: WebhookKind,
     pub target: String,
-    /// When the last delivery came.
+    /// The time of the last delivery.
     pub last: Option<Timestamp>,
     pub outcome: String,
     pub failed: bool,

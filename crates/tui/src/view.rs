@@ -15,7 +15,7 @@ use orca_model::status::metrics::MetricSubject;
 use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeStatus, ReplicaStatus, ServiceStatus};
 
-pub use self::columns::{Align, share};
+pub use self::columns::{Align, lay_out_columns};
 use crate::backups::{BackupRow, BackupSubject};
 use crate::labels;
 use crate::log::LogSelector;
@@ -139,8 +139,8 @@ impl Item<'_> {
         }
     }
 
-    /// Compares without constructing a key for each row.
-    pub fn is(&self, key: &RowKey) -> bool {
+    /// Whether this row has the key. Unlike comparing with [`Item::key`], it does not allocate.
+    pub fn has_key(&self, key: &RowKey) -> bool {
         match (self, key) {
             (Item::Service(service) | Item::Rollout(service), RowKey::Service(name)) => service.name == *name,
             (Item::Replica(_, replica), RowKey::Replica(id)) => replica.id == *id,
@@ -186,44 +186,46 @@ impl Item<'_> {
 
     /// Whether the filter matches the row's names, state or contents.
     pub fn matches(&self, filter: &str) -> bool {
-        let any = |texts: &[&str]| texts.iter().any(|text| contains(text, filter));
         match self {
             Item::Service(service) | Item::Rollout(service) => {
-                contains_name(&service.name, filter) || any(&[labels::state(service.state).2, &service.source])
+                contains_name(&service.name, filter)
+                    || any_contains(filter, &[labels::state(service.state).2, &service.source])
             }
             Item::Replica(service, replica) => {
                 contains_name(&service.name, filter)
-                    || any(&[&replica.node_name, &replica.id.to_string(), &labels::phase(replica).1])
+                    || any_contains(filter, &[&replica.node_name, &replica.id.to_string(), &labels::phase(replica).1])
             }
-            Item::Node(node) => any(&[&node.name, &node.address, labels::role(node)]),
+            Item::Node(node) => any_contains(filter, &[&node.name, &node.address, labels::role(node)]),
             Item::Event(event) | Item::Delivery(event) => {
                 event.service.as_ref().is_some_and(|service| contains_name(service, filter))
-                    || any(&[&event.text, &event.kind.to_string(), &event.actor.to_string()])
+                    || any_contains(filter, &[&event.text, &event.kind.to_string(), &event.actor.to_string()])
             }
             Item::Secret(secret) => {
-                any(&[&secret.name, &secret.by]) || secret.used_by.iter().any(|service| contains_name(service, filter))
+                any_contains(filter, &[&secret.name, &secret.by])
+                    || secret.used_by.iter().any(|service| contains_name(service, filter))
             }
-            Item::Certificate(certificate) => any(&[&certificate.host]),
-            Item::Webhook(webhook) => {
-                any(&[&webhook.name, webhook.settings.repo.as_str(), webhook.settings.branch.as_str(), &webhook.target])
-            }
-            Item::Finding(finding) => any(&[&finding.cause, &finding.code]),
+            Item::Certificate(certificate) => any_contains(filter, &[&certificate.host]),
+            Item::Webhook(webhook) => any_contains(
+                filter,
+                &[&webhook.name, webhook.settings.repo.as_str(), webhook.settings.branch.as_str(), &webhook.target],
+            ),
+            Item::Finding(finding) => any_contains(filter, &[&finding.cause, &finding.code]),
             Item::Job(job) => contains_name(&job.service, filter),
             Item::Volume(volume) => {
-                any(&[&volume.name.to_string(), &volume.stored.node])
+                any_contains(filter, &[&volume.name.to_string(), &volume.stored.node])
                     || volume.services.iter().any(|service| contains_name(service, filter))
             }
             Item::Backup(row) => {
-                any(&[&storage::backup_name(row).to_string(), &row.node, row.state.label().1])
+                any_contains(filter, &[&storage::backup_name(row).to_string(), &row.node, row.state.label().1])
                     || row.services.iter().any(|service| contains_name(service, filter))
             }
-            Item::Snapshot(_, snapshot) => any(&[snapshot.short_id(), &snapshot.manner()]),
-            Item::Context(context) => any(&[&context.name]),
+            Item::Snapshot(_, snapshot) => any_contains(filter, &[snapshot.short_id(), &snapshot.manner()]),
+            Item::Context(context) => any_contains(filter, &[&context.name]),
         }
     }
 
     /// Higher weights sort first.
-    pub fn weight(&self, sort: Sort) -> u64 {
+    pub fn sort_weight(&self, sort: Sort) -> u64 {
         match self {
             Item::Service(service) | Item::Rollout(service) => match sort {
                 Sort::Name => 0,
@@ -233,7 +235,7 @@ impl Item<'_> {
                 Sort::Errors => service.recent.errors,
                 Sort::Cpu => service.replicas.iter().map(|replica| u64::from(replica.usage.cpu.0)).sum(),
                 Sort::Memory => service.replicas.iter().map(|replica| replica.usage.memory.0).sum(),
-                Sort::Age => cells::changed(service).map_or(0, |at| at.0),
+                Sort::Age => cells::last_changed(service).map_or(0, |time| time.0),
             },
             Item::Replica(_, replica) => match sort {
                 Sort::Name | Sort::Latency => 0,
@@ -309,4 +311,8 @@ fn contains_name(name: &ServiceName, part: &str) -> bool {
     contains(name.project.as_str(), part)
         || contains(name.service.as_str(), part)
         || (part.contains('/') && contains(&name.to_string(), part))
+}
+
+fn any_contains(filter: &str, texts: &[&str]) -> bool {
+    texts.iter().any(|text| contains(text, filter))
 }

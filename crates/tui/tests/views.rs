@@ -1,6 +1,6 @@
 //! Snapshots of each view on an 80-column terminal, and tests of the key bindings.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 mod operations;
 mod world;
@@ -19,7 +19,7 @@ use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use ratatui::style::Color;
 use ratatui::text::Line;
-use world::{NOW, at, date, event, shop};
+use world::{NOW, date, event, seconds_ago, shop};
 
 fn name(text: &str) -> ServiceName {
     text.parse().unwrap()
@@ -33,7 +33,7 @@ fn model(role: Role) -> Model {
     model
 }
 
-/// Types this: `<enter>`, `<esc>`, `<tab>`, `<down>` and `<^d>` are keys.
+/// Types each character of `keys`. `<enter>`, `<esc>`, `<tab>`, `<down>`, `<pgdn>` and `<^d>` stand for special keys.
 fn press(model: &mut Model, keys: &str) -> Vec<Intent> {
     let mut intents = Vec::new();
     let mut rest = keys;
@@ -59,15 +59,18 @@ fn press(model: &mut Model, keys: &str) -> Vec<Intent> {
                 KeyEvent::from(KeyCode::Char(c))
             }
         };
+
         intents.extend(model.press(key));
     }
+
     intents
 }
 
-fn picture(model: &mut Model, width: u16, height: u16) -> String {
+fn render(model: &mut Model, width: u16, height: u16) -> String {
     model.resize(width, height);
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal.draw(|frame| orca_tui::draw(model, frame)).unwrap();
+
     let buffer = terminal.backend().buffer();
     let mut text = String::new();
     for y in 0..height {
@@ -87,16 +90,16 @@ fn picture(model: &mut Model, width: u16, height: u16) -> String {
         text.push_str(row.trim_end());
         text.push('\n');
     }
+
     text
 }
 
 fn check(model: &mut Model, height: u16, expect: &Expect) {
-    expect.assert_eq(&picture(model, 80, height));
+    expect.assert_eq(&render(model, 80, height));
 }
 
-#[test]
-fn the_main_screen_shows_the_current_findings() {
-    let finding = |severity, cause: &str| HealthFinding {
+fn finding(severity: HealthSeverity, cause: &str) -> HealthFinding {
+    HealthFinding {
         key: cause.to_owned(),
         code: "test".to_owned(),
         severity,
@@ -105,24 +108,31 @@ fn the_main_screen_shows_the_current_findings() {
         cause: cause.to_owned(),
         evidence: Vec::new(),
         fix: None,
-    };
+    }
+}
+
+/// The rows between the header and the title of the services view.
+fn banner_rows(model: &mut Model, height: u16) -> String {
+    let frame = render(model, 80, height);
+    frame.lines().skip(1).take_while(|row| !row.starts_with("| Services")).collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn the_main_screen_shows_the_current_findings() {
     let findings =
         vec![finding(HealthSeverity::Critical, "requests \x1b[2Jfail"), finding(HealthSeverity::Warning, "disk full")];
     let checks = vec![HealthCheck { name: "dns".to_owned(), outcome: CheckOutcome::Unknown, detail: String::new() }];
     let mut model = model(Role::Viewer);
-    let rows = |model: &mut Model, height| {
-        let picture = picture(model, 80, height);
-        picture.lines().skip(1).take_while(|row| !row.starts_with("| Services")).collect::<Vec<_>>().join("\n")
-    };
+
     model.learn(ModelUpdate::Health(Some(Health { findings, checks })));
-    assert_eq!(rows(&mut model, 24), "| critical  requests fail\n| warning   disk full\n| unknown   dns");
-    assert_eq!(rows(&mut model, 8), "| critical  requests fail\n| 2 more; type :findings");
+    assert_eq!(banner_rows(&mut model, 24), "| critical  requests fail\n| warning   disk full\n| unknown   dns");
+    assert_eq!(banner_rows(&mut model, 8), "| critical  requests fail\n| 2 more; type :findings");
     model.learn(ModelUpdate::Health(Some(Health::default())));
-    assert_eq!(rows(&mut model, 24), "");
+    assert_eq!(banner_rows(&mut model, 24), "");
 }
 
 #[test]
-fn services_say_how_they_are_and_why() {
+fn services_are_listed_with_their_state_and_error() {
     let mut model = model(Role::Deployer);
     check(
         &mut model,
@@ -142,6 +152,7 @@ fn services_say_how_they_are_and_why() {
             | enter open  l logs  d why  s shell  r restart  / filter  : go to  ? help
         "#]],
     );
+
     expect![[r#"
         | main  3 nodes, 4 services  1 unhealthy                                                                                                         alice, deployer
         | Services  4
@@ -152,7 +163,8 @@ fn services_say_how_they_are_and_why() {
         | ✖ shop/worker   crash-looping    0/1                                           12s  it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
         |
         | enter open  l logs  d why  s shell  r restart  / filter  : go to  c charts  y toml  ^d remove  ? help
-    "#]].assert_eq(&picture(&mut model, 160, 9));
+    "#]].assert_eq(&render(&mut model, 160, 9));
+
     press(&mut model, "S");
     check(
         &mut model,
@@ -172,7 +184,7 @@ fn services_say_how_they_are_and_why() {
 }
 
 #[test]
-fn the_selected_row_is_said_in_full() {
+fn the_details_of_the_selected_row_are_shown_in_full() {
     let mut model = model(Role::Viewer);
     press(&mut model, "G");
     check(
@@ -200,7 +212,7 @@ fn the_selected_row_is_said_in_full() {
 }
 
 #[test]
-fn replicas_are_listed_of_all_of_a_service_or_of_a_node() {
+fn replicas_are_listed_for_the_cluster_or_for_one_node() {
     let mut model = model(Role::Viewer);
     press(&mut model, ":replicas<enter>");
     check(
@@ -221,6 +233,7 @@ fn replicas_are_listed_of_all_of_a_service_or_of_a_node() {
             | enter logs  d why  esc back  / filter  : go to  ? help
         "#]],
     );
+
     press(&mut model, ":nodes<enter><enter>");
     check(
         &mut model,
@@ -239,7 +252,7 @@ fn replicas_are_listed_of_all_of_a_service_or_of_a_node() {
 }
 
 #[test]
-fn nodes_say_what_they_have() {
+fn nodes_are_listed_with_their_resources() {
     let mut model = model(Role::Viewer);
     press(&mut model, ":nodes<enter>");
     check(
@@ -259,7 +272,7 @@ fn nodes_say_what_they_have() {
 }
 
 #[test]
-fn a_rollout_is_seen_while_it_goes_and_for_a_while_after() {
+fn running_and_recently_finished_rollouts_are_listed() {
     let mut model = model(Role::Viewer);
     press(&mut model, ":rollouts<enter>");
     check(
@@ -279,11 +292,12 @@ fn a_rollout_is_seen_while_it_goes_and_for_a_while_after() {
 }
 
 #[test]
-fn events_come_first_and_the_first_stays_selected() {
+fn events_are_listed_newest_first_without_duplicates() {
     let mut model = model(Role::Viewer);
     press(&mut model, ":events<enter>");
     let deployed = event(7, EventKind::Deployed, Some("shop/api"), "v5: image myorg/api:1.4.3");
     model.learn(ModelUpdate::Events(vec![event(3, EventKind::NodeAlive, None, "n1 is back"), deployed.clone()]));
+
     check(
         &mut model,
         8,
@@ -298,6 +312,7 @@ fn events_come_first_and_the_first_stays_selected() {
             | enter open  l logs  d why  esc back  / filter  : go to  ? help
         "#]],
     );
+
     // An event repeated after a reconnect is not duplicated.
     let crash = event(9, EventKind::ReplicaExited, Some("shop/worker"), "r9 exited with code 1\x1b[2J");
     model.learn(ModelUpdate::Events(vec![deployed, crash]));
@@ -315,6 +330,7 @@ fn events_come_first_and_the_first_stays_selected() {
             | enter open  l logs  d why  esc back  / filter  : go to  ? help
         "#]],
     );
+
     press(&mut model, "/api<enter>");
     check(
         &mut model,
@@ -332,18 +348,22 @@ fn events_come_first_and_the_first_stays_selected() {
     );
 }
 
-#[test]
-fn secrets_certificates_and_webhooks_are_rows() {
-    let mut model = model(Role::Deployer);
-    assert_eq!(press(&mut model, ":secrets<enter>"), [Intent::Load(Load::Secrets)]);
-    let secret = |name: &str, used_by: &[&str]| SecretRow {
+fn secret(name: &str, used_by: &[&str]) -> SecretRow {
+    SecretRow {
         name: name.to_owned(),
         version: 3,
-        at: at(7_200),
+        at: seconds_ago(7_200),
         by: "alice".to_owned(),
         used_by: used_by.iter().map(|service| self::name(service)).collect(),
         settings: if name == "AI_KEY" { vec!["[ai]".to_owned()] } else { Vec::new() },
-    };
+    }
+}
+
+#[test]
+fn secrets_certificates_and_webhooks_are_listed() {
+    let mut model = model(Role::Deployer);
+    assert_eq!(press(&mut model, ":secrets<enter>"), [Intent::Load(Load::Secrets)]);
+
     let url = secret("shop/DB_URL", &["shop/api", "shop/worker"]);
     model.learn(ModelUpdate::Secrets(vec![url, secret("OLD", &[]), secret("AI_KEY", &[])]));
     check(
@@ -360,6 +380,7 @@ fn secrets_certificates_and_webhooks_are_rows() {
             | enter service  esc back  / filter  : go to  ? help
         "#]],
     );
+
     // An event invalidates the rows.
     let set = event(11, EventKind::SecretSet, None, "shop/DB_URL");
     assert_eq!(model.learn(ModelUpdate::Events(vec![set])), [Intent::Load(Load::Secrets)]);
@@ -372,6 +393,7 @@ fn secrets_certificates_and_webhooks_are_rows() {
         issuer: Line::raw("Let's Encrypt R11"),
         next: Line::raw("renews in 30d"),
     }]));
+
     check(
         &mut model,
         8,
@@ -405,24 +427,25 @@ fn secrets_certificates_and_webhooks_are_rows() {
     );
 }
 
-fn lines(count: u64) -> Vec<LogRow> {
-    let line = |number: u64| LogRow {
-        at: at(count - number),
+fn log_rows(count: u64) -> Vec<LogRow> {
+    let rows = (0..count).map(|number| LogRow {
+        at: seconds_ago(count - number),
         replica: ReplicaId(1 + number % 2),
         stream: if number % 5 == 4 { Stream::Err } else { Stream::Out },
         text: format!("\x1b[32mrequest {number}\x1b[0m\tdone\x07\n"),
-    };
-    (0..count).map(line).collect()
+    });
+    rows.collect()
 }
 
 #[test]
-fn logs_are_followed_until_one_scrolls() {
+fn logs_are_followed_until_the_user_scrolls() {
     let mut model = model(Role::Viewer);
-    let of = LogSelector { service: name("shop/api"), replica: None, past: false };
-    assert_eq!(press(&mut model, "/api<enter>l"), [Intent::Read(of.clone())]);
-    model.learn(ModelUpdate::Lines(of.clone(), lines(30)));
-    // Lines for a previous log selector.
-    model.learn(ModelUpdate::Lines(LogSelector { past: true, ..of.clone() }, lines(1)));
+    let selector = LogSelector { service: name("shop/api"), replica: None, past: false };
+    assert_eq!(press(&mut model, "/api<enter>l"), [Intent::Read(selector.clone())]);
+
+    model.learn(ModelUpdate::Lines(selector.clone(), log_rows(30)));
+    // Lines for a previous log selector are ignored.
+    model.learn(ModelUpdate::Lines(LogSelector { past: true, ..selector.clone() }, log_rows(1)));
     check(
         &mut model,
         8,
@@ -437,8 +460,9 @@ fn logs_are_followed_until_one_scrolls() {
             | w wrap  t times  p previous  esc back  / filter  : go to  ? help
         "#]],
     );
+
     press(&mut model, "kkt");
-    model.learn(ModelUpdate::Lines(of.clone(), lines(3)));
+    model.learn(ModelUpdate::Lines(selector.clone(), log_rows(3)));
     check(
         &mut model,
         8,
@@ -453,6 +477,7 @@ fn logs_are_followed_until_one_scrolls() {
             | w wrap  t times  p previous  esc back  / filter  : go to  ? help
         "#]],
     );
+
     press(&mut model, "g/request 2<enter>");
     check(
         &mut model,
@@ -468,18 +493,23 @@ fn logs_are_followed_until_one_scrolls() {
             | w wrap  t times  p previous  esc back  / filter  : go to  ? help
         "#]],
     );
-    let past = LogSelector { past: true, ..of };
+
+    let past = LogSelector { past: true, ..selector };
     assert_eq!(press(&mut model, "p"), [Intent::Read(past)]);
     assert_eq!(press(&mut model, "<esc>"), [Intent::StopReading]);
 }
 
 #[test]
-fn long_lines_are_cut_or_broken_also_between_wide_characters() {
+fn long_lines_with_wide_characters_are_truncated_or_wrapped() {
     let mut model = model(Role::Viewer);
     press(&mut model, "l");
-    let of = LogSelector { service: name("blog/front"), replica: None, past: false };
+    let selector = LogSelector { service: name("blog/front"), replica: None, past: false };
     let text = format!("日本語のログ {}", "とても長い行です ".repeat(6));
-    model.learn(ModelUpdate::Lines(of, vec![LogRow { at: NOW, replica: ReplicaId(1), stream: Stream::Out, text }]));
+    model.learn(ModelUpdate::Lines(
+        selector,
+        vec![LogRow { at: NOW, replica: ReplicaId(1), stream: Stream::Out, text }],
+    ));
+
     check(
         &mut model,
         8,
@@ -494,6 +524,7 @@ fn long_lines_are_cut_or_broken_also_between_wide_characters() {
             | w wrap  t times  p previous  esc back  / filter  : go to  ? help
         "#]],
     );
+
     press(&mut model, "w");
     check(
         &mut model,
@@ -516,6 +547,7 @@ fn a_page_is_scrolled_to_its_end_and_no_further() {
     let mut model = model(Role::Viewer);
     press(&mut model, "<enter>");
     assert_eq!(model.page(), Some(&Page::Service(name("blog/front"))));
+
     model.write_page((1..=30).map(|number| Line::raw(format!("line {number}"))).collect());
     press(&mut model, "<pgdn>");
     check(
@@ -531,6 +563,7 @@ fn a_page_is_scrolled_to_its_end_and_no_further() {
             | enter replicas  l logs  esc back  / filter  : go to  ? help
         "#]],
     );
+
     press(&mut model, "G");
     check(
         &mut model,
@@ -548,7 +581,7 @@ fn a_page_is_scrolled_to_its_end_and_no_further() {
 }
 
 #[test]
-fn nothing_is_changed_without_a_yes() {
+fn nothing_is_changed_without_confirmation() {
     let mut model = model(Role::Deployer);
     press(&mut model, "/worker<enter>");
     assert_eq!(press(&mut model, "<^d>"), []);
@@ -566,6 +599,7 @@ fn nothing_is_changed_without_a_yes() {
             | y yes  n no
         "#]],
     );
+
     assert_eq!(press(&mut model, "n"), []);
     check(
         &mut model,
@@ -581,18 +615,21 @@ fn nothing_is_changed_without_a_yes() {
             | enter open  l logs  d why  s shell  r restart  / filter  : go to  ? help
         "#]],
     );
+
     let removed = Intent::Change(name("shop/worker"), Change::Remove);
     assert_eq!(press(&mut model, "<^d>y"), [removed]);
     assert_eq!(press(&mut model, "ry"), [Intent::Change(name("shop/worker"), Change::Restart)]);
     assert_eq!(press(&mut model, ":scale 3<enter>y"), [Intent::Change(name("shop/worker"), Change::Scale(3))]);
     assert_eq!(press(&mut model, ":stop api<enter>y"), [Intent::Change(name("shop/api"), Change::Stop)]);
     assert_eq!(press(&mut model, "s"), [Intent::Shell(name("shop/worker"), None)]);
+
     // The server's message is shown verbatim, on as many rows as needed.
     model.learn(ModelUpdate::Failed(
         "token alice may not remove services of shop: its role is viewer; ask an administrator for a token with the \
          role deployer"
             .to_owned(),
     ));
+
     check(
         &mut model,
         10,
@@ -627,9 +664,11 @@ fn commands_are_completed() {
             | :events
         "#]],
     );
+
     press(&mut model, "<tab><enter>");
-    assert!(picture(&mut model, 80, 24).contains("Events"));
+    assert!(render(&mut model, 80, 24).contains("Events"));
     assert_eq!(press(&mut model, ":logs wor<tab><enter>").len(), 1);
+
     press(&mut model, ":evnets<enter>");
     check(
         &mut model,
@@ -643,11 +682,12 @@ fn commands_are_completed() {
             | w wrap  t times  p previous  esc back  / filter  : go to  ? help
         "#]],
     );
+
     assert_eq!(press(&mut model, ":q<enter>"), [Intent::Quit]);
 }
 
 #[test]
-fn help_lists_what_one_may_do() {
+fn help_lists_only_permitted_actions() {
     let mut model = model(Role::Deployer);
     press(&mut model, "?");
     check(
@@ -684,18 +724,20 @@ fn help_lists_what_one_may_do() {
             | esc back  / filter  : go to  ? help
         "#]],
     );
+
     let mut viewer = self::model(Role::Viewer);
     press(&mut viewer, "?");
-    let seen = picture(&mut viewer, 80, 40);
-    assert!(!seen.contains("restart") && !seen.contains("remove"), "{seen}");
+    let frame = render(&mut viewer, 80, 40);
+    assert!(!frame.contains("restart") && !frame.contains("remove"), "{frame}");
 }
 
 #[test]
-fn a_lost_connection_is_said_with_its_age() {
+fn a_lost_connection_is_reported_with_its_age() {
     let mut model = model(Role::Viewer);
     model.learn(ModelUpdate::Lost("no answer in time".to_owned()));
     model.tick(NOW + std::time::Duration::from_secs(21));
     model.learn(ModelUpdate::Lost("nothing listens there".to_owned()));
+
     check(
         &mut model,
         6,
@@ -708,8 +750,9 @@ fn a_lost_connection_is_said_with_its_age() {
             | enter open  l logs  d why  / filter  : go to  c charts  ? help
         "#]],
     );
+
     model.learn(ModelUpdate::Status(shop()));
-    assert!(!picture(&mut model, 80, 6).contains("no connection"));
+    assert!(!render(&mut model, 80, 6).contains("no connection"));
 }
 
 #[test]
@@ -722,6 +765,7 @@ fn a_selected_row_stays_selected_wherever_it_moves() {
         services: vec![new],
         gone: vec![name("blog/front")],
     });
+
     assert_eq!(press(&mut model, "ry"), [Intent::Change(name("shop/api"), Change::Restart)]);
     // When the selected row disappears, the next one is selected.
     model.learn(ModelUpdate::Changed {
@@ -729,13 +773,14 @@ fn a_selected_row_stays_selected_wherever_it_moves() {
         services: Vec::new(),
         gone: vec![name("shop/api")],
     });
+
     assert_eq!(press(&mut model, "ry"), [Intent::Change(name("shop/web"), Change::Restart)]);
 }
 
 #[test]
-fn no_size_is_too_small_and_nothing_is_in_colour_without_colours() {
+fn no_size_is_too_small_and_colours_can_be_disabled() {
     let mut model = model(Role::Deployer);
-    let of = LogSelector { service: name("blog/front"), replica: None, past: false };
+    let selector = LogSelector { service: name("blog/front"), replica: None, past: false };
     for keys in [
         "",
         ":nodes<enter>",
@@ -748,13 +793,14 @@ fn no_size_is_too_small_and_nothing_is_in_colour_without_colours() {
         "r",
     ] {
         press(&mut model, keys);
-        model.learn(ModelUpdate::Lines(of.clone(), lines(9)));
+        model.learn(ModelUpdate::Lines(selector.clone(), log_rows(9)));
         for width in (1..=30).chain([59, 60, 61, 79, 200]) {
             for height in [1, 2, 3, 4, 5, 7, 8, 24, 60] {
-                picture(&mut model, width, height);
+                render(&mut model, width, height);
             }
         }
     }
+
     press(&mut model, "n<esc><esc>");
     expect![[r#"
         |main  3 nodes, 4 se…
@@ -763,7 +809,8 @@ fn no_size_is_too_small_and_nothing_is_in_colour_without_colours() {
         |● shop/api  myorg/a…
         |enter open  ? help
     "#]]
-    .assert_eq(&picture(&mut model, 20, 5));
+    .assert_eq(&render(&mut model, 20, 5));
+
     let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
     terminal.draw(|frame| orca_tui::draw(&model, frame)).unwrap();
     let cells = terminal.backend().buffer().content();
@@ -789,6 +836,7 @@ fn the_largest_cluster_is_filtered_and_sorted() {
             | enter open  l logs  d why  / filter  : go to  c charts  ? help
         "#]],
     );
+
     press(&mut model, ":replicas<enter>G");
     check(
         &mut model,

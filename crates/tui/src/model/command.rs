@@ -4,7 +4,7 @@ use orca_model::id::ServiceName;
 use orca_model::state::Availability;
 use orca_model::status::metrics::MetricSubject;
 
-use crate::action::{BackupAction, Change};
+use crate::action::{ActionError, BackupAction, Change};
 use crate::log::LogSelector;
 use crate::model::{Mode, Model};
 use crate::page::Page;
@@ -21,100 +21,89 @@ pub enum Command {
     /// A service, and the directory for its TOML.
     Export(ServiceName, String),
     SwitchContext(String),
-    Wrong(String),
+    Invalid(ActionError),
 }
 
 /// A command word with its aliases and argument type.
-struct Word {
-    word: &'static str,
-    also: &'static [&'static str],
-    takes: Takes,
+struct CommandSpec {
+    name: &'static str,
+    aliases: &'static [&'static str],
+    argument: Argument,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Takes {
+enum Argument {
     Nothing,
-    /// A service; the selected one unless it is named.
+    /// The argument is a service, and defaults to the selected one.
     Service,
     /// Like `Service`, but requires permission to change the service.
-    Changes,
-    /// A node; the selected one unless it is named. Requires the admin role.
+    ServiceToChange,
+    /// The argument is a node, and defaults to the selected one. The command requires the admin role.
     Node,
 }
 
-const fn word(word: &'static str, also: &'static [&'static str], takes: Takes) -> Word {
-    Word { word, also, takes }
+const fn command(name: &'static str, aliases: &'static [&'static str], argument: Argument) -> CommandSpec {
+    CommandSpec { name, aliases, argument }
 }
 
-/// In the order in which they are offered.
-const WORDS: &[Word] = &[
-    word("services", &["svc", "status"], Takes::Nothing),
-    word("replicas", &["ps", "pods"], Takes::Nothing),
-    word("rollouts", &["deploys"], Takes::Nothing),
-    word("nodes", &["no"], Takes::Nothing),
-    word("events", &["ev"], Takes::Nothing),
-    word("logs", &[], Takes::Service),
-    word("why", &["describe"], Takes::Service),
-    word("history", &["revisions"], Takes::Service),
-    word("secrets", &["sec"], Takes::Nothing),
-    word("certs", &["certificates"], Takes::Nothing),
-    word("webhooks", &["hooks"], Takes::Nothing),
-    word("findings", &["health"], Takes::Nothing),
-    word("charts", &["metrics"], Takes::Service),
-    word("jobs", &["cronjobs"], Takes::Nothing),
-    word("volumes", &["vol"], Takes::Nothing),
-    word("backups", &[], Takes::Nothing),
-    word("contexts", &["context", "ctx"], Takes::Nothing),
-    word("restart", &[], Takes::Changes),
-    word("redeploy", &[], Takes::Changes),
-    word("scale", &[], Takes::Changes),
-    word("stop", &[], Takes::Changes),
-    word("start", &[], Takes::Changes),
-    word("promote", &[], Takes::Changes),
-    word("rollback", &["undo"], Takes::Changes),
-    word("rm", &["remove", "delete"], Takes::Changes),
-    word("run", &[], Takes::Changes),
-    word("backup", &[], Takes::Changes),
-    word("drill", &[], Takes::Changes),
-    word("restore", &[], Takes::Changes),
-    word("write", &["w"], Takes::Nothing),
-    word("drain", &[], Takes::Node),
-    word("undrain", &[], Takes::Node),
-    word("help", &["?"], Takes::Nothing),
-    word("quit", &["q", "exit", "q!"], Takes::Nothing),
+/// All commands, in the order in which completion offers them.
+const COMMANDS: &[CommandSpec] = &[
+    command("services", &["svc", "status"], Argument::Nothing),
+    command("replicas", &["ps", "pods"], Argument::Nothing),
+    command("rollouts", &["deploys"], Argument::Nothing),
+    command("nodes", &["no"], Argument::Nothing),
+    command("events", &["ev"], Argument::Nothing),
+    command("logs", &[], Argument::Service),
+    command("why", &["describe"], Argument::Service),
+    command("history", &["revisions"], Argument::Service),
+    command("secrets", &["sec"], Argument::Nothing),
+    command("certs", &["certificates"], Argument::Nothing),
+    command("webhooks", &["hooks"], Argument::Nothing),
+    command("findings", &["health"], Argument::Nothing),
+    command("charts", &["metrics"], Argument::Service),
+    command("jobs", &["cronjobs"], Argument::Nothing),
+    command("volumes", &["vol"], Argument::Nothing),
+    command("backups", &[], Argument::Nothing),
+    command("contexts", &["context", "ctx"], Argument::Nothing),
+    command("restart", &[], Argument::ServiceToChange),
+    command("redeploy", &[], Argument::ServiceToChange),
+    command("scale", &[], Argument::ServiceToChange),
+    command("stop", &[], Argument::ServiceToChange),
+    command("start", &[], Argument::ServiceToChange),
+    command("promote", &[], Argument::ServiceToChange),
+    command("rollback", &["undo"], Argument::ServiceToChange),
+    command("rm", &["remove", "delete"], Argument::ServiceToChange),
+    command("run", &[], Argument::ServiceToChange),
+    command("backup", &[], Argument::ServiceToChange),
+    command("drill", &[], Argument::ServiceToChange),
+    command("restore", &[], Argument::ServiceToChange),
+    command("write", &["w"], Argument::Nothing),
+    command("drain", &[], Argument::Node),
+    command("undrain", &[], Argument::Node),
+    command("help", &["?"], Argument::Nothing),
+    command("quit", &["q", "exit", "q!"], Argument::Nothing),
 ];
 
 impl Model {
     pub(crate) fn parse(&self, line: &str) -> Command {
         let mut words = line.split_whitespace();
         let Some(first) = words.next() else { return Command::Nothing };
-        let rest: Vec<&str> = words.collect();
-        let Some(word) = WORDS.iter().find(|word| word.word == first || word.also.contains(&first)) else {
+        let arguments: Vec<&str> = words.collect();
+        let Some(spec) = find_command(first) else {
             // A service is opened by its name.
-            return match self.named(first) {
+            return match self.find_service(first) {
                 Ok(service) => Command::Open(View::Page(Page::Service(service))),
-                Err(_) => {
-                    let known = WORDS.iter().map(|word| word.word).filter(|word| self.offers(word));
-                    let hint = orca_model::spec::suggest::suggestion(first, known);
-                    Command::Wrong(format!(
-                        "unknown command `{first}`: {}",
-                        hint.unwrap_or_else(|| "press ? for help".to_owned())
-                    ))
-                }
+                Err(_) => Command::Invalid(self.unknown_command(first)),
             };
         };
-        let service = || match rest.first().filter(|text| text.parse::<u32>().is_err()) {
-            Some(name) => self.named(name),
-            None => self.target().map(|(service, _)| service).ok_or_else(|| format!("usage: {first} SERVICE")),
-        };
-        let prompt = |mode: Result<Mode, String>| mode.map_or_else(Command::Wrong, Command::Prompt);
-        let change = |change: Change| prompt(service().map(|service| self.change_prompt(service, change)));
-        // These commands apply to the whole cluster unless a service is named.
-        let named = || rest.first().map(|name| self.named(name)).transpose();
-        let backup = |action: Result<BackupAction, String>| prompt(action.and_then(|it| self.backup_prompt(it)));
-        let open =
-            |view: fn(ServiceName) -> View| service().map_or_else(Command::Wrong, |name| Command::Open(view(name)));
-        match word.word {
+
+        // An invalid argument is reported only by the commands that use it.
+        let service = self.service_argument(first, &arguments);
+
+        // `charts`, `backup` and `drill` apply to the whole cluster unless a service is named.
+        let scope = arguments.first().map(|name| self.find_service(name)).transpose();
+
+        match spec.name {
             "services" => Command::Open(View::Services),
             "replicas" => Command::Open(View::Replicas(ReplicaScope::All)),
             "rollouts" => Command::Open(View::Rollouts),
@@ -127,83 +116,111 @@ impl Model {
             "jobs" => Command::Open(View::Jobs),
             "volumes" => Command::Open(View::Volumes),
             "backups" => Command::Open(View::Backups),
-            "contexts" => match rest.first() {
+            "contexts" => match arguments.first() {
                 Some(name) => Command::SwitchContext((*name).to_owned()),
                 None => Command::Open(View::Contexts),
             },
-            "charts" => named().map_or_else(Command::Wrong, |service| {
+            "charts" => scope.map_or_else(Command::Invalid, |service| {
                 Command::Open(View::Charts(service.map_or(MetricSubject::Cluster, MetricSubject::Service)))
             }),
-            "logs" => open(|service| View::Logs(LogSelector { service, replica: None, past: false })),
-            "why" => open(|service| View::Page(Page::Why(service))),
-            "history" => open(|service| View::Page(Page::Service(service))),
-            "restart" => change(Change::Restart),
-            "redeploy" => change(Change::Redeploy),
-            "stop" => change(Change::Stop),
-            "start" => change(Change::Start),
-            "promote" => change(Change::Promote),
-            "rollback" => change(Change::Rollback),
-            "rm" => change(Change::Remove),
-            "run" => change(Change::Run),
-            "backup" => backup(named().map(BackupAction::Create)),
-            "drill" => backup(named().map(BackupAction::Drill)),
-            "restore" => match rest.as_slice() {
-                [name] => backup(self.named(name).map(|service| BackupAction::Restore(service, None))),
-                _ => Command::Wrong("usage: restore SERVICE; select an older backup in :backups".to_owned()),
+            "logs" => open_view(service, |service| View::Logs(LogSelector { service, replica: None, past: false })),
+            "why" => open_view(service, |service| View::Page(Page::Why(service))),
+            "history" => open_view(service, |service| View::Page(Page::Service(service))),
+            "restart" => self.change_command(service, Change::Restart),
+            "redeploy" => self.change_command(service, Change::Redeploy),
+            "stop" => self.change_command(service, Change::Stop),
+            "start" => self.change_command(service, Change::Start),
+            "promote" => self.change_command(service, Change::Promote),
+            "rollback" => self.change_command(service, Change::Rollback),
+            "rm" => self.change_command(service, Change::Remove),
+            "run" => self.change_command(service, Change::Run),
+            "backup" => self.backup_command(scope.map(BackupAction::Create)),
+            "drill" => self.backup_command(scope.map(BackupAction::Drill)),
+            "restore" => match arguments.as_slice() {
+                [name] => {
+                    self.backup_command(self.find_service(name).map(|service| BackupAction::Restore(service, None)))
+                }
+                _ => Command::Invalid(ActionError::new("usage: restore SERVICE; select an older backup in :backups")),
             },
-            "drain" => prompt(self.node_prompt(rest.first().copied(), Availability::Drain)),
-            "undrain" => prompt(self.node_prompt(rest.first().copied(), Availability::Serve)),
+            "drain" => prompt(self.node_prompt(arguments.first().copied(), Availability::Drain)),
+            "undrain" => prompt(self.node_prompt(arguments.first().copied(), Availability::Serve)),
             "write" => match self.page() {
-                Some(Page::Spec(service)) if !rest.is_empty() => Command::Export(service.clone(), rest.join(" ")),
-                Some(_) | None => Command::Wrong("usage: press y on a service, then type :write DIRECTORY".to_owned()),
+                Some(Page::Spec(service)) if !arguments.is_empty() => {
+                    Command::Export(service.clone(), arguments.join(" "))
+                }
+                Some(_) | None => {
+                    Command::Invalid(ActionError::new("usage: press y on a service, then type :write DIRECTORY"))
+                }
             },
-            "scale" => match rest.last().and_then(|last| last.parse().ok()) {
-                Some(replicas) => change(Change::Scale(replicas)),
-                None => Command::Wrong("usage: scale NUMBER, or scale SERVICE NUMBER".to_owned()),
+            "scale" => match arguments.last().and_then(|last| last.parse().ok()) {
+                Some(replicas) => self.change_command(service, Change::Scale(replicas)),
+                None => Command::Invalid(ActionError::new("usage: scale NUMBER, or scale SERVICE NUMBER")),
             },
             "help" => Command::Open(View::Help),
             "quit" => Command::Quit,
-            _ => Command::Wrong(format!("`{first}` is not available here")),
+            _ => Command::Invalid(ActionError(format!("`{first}` is not available here"))),
         }
     }
 
-    fn offers(&self, word: &str) -> bool {
-        let takes = WORDS.iter().find(|known| known.word == word).map(|known| known.takes);
-        match takes {
-            Some(Takes::Changes) => self.may_change(),
-            Some(Takes::Node) => self.is_admin(),
-            Some(Takes::Nothing | Takes::Service) | None => true,
+    fn unknown_command(&self, name: &str) -> ActionError {
+        let hint = orca_model::spec::suggest::suggestion(name, self.permitted_commands());
+        ActionError(format!("unknown command `{name}`: {}", hint.unwrap_or_else(|| "press ? for help".to_owned())))
+    }
+
+    /// The service that the first argument names, or else the selected one. A number is the argument of `scale`.
+    fn service_argument(&self, command: &str, arguments: &[&str]) -> Result<ServiceName, ActionError> {
+        match arguments.first().filter(|text| text.parse::<u32>().is_err()) {
+            Some(name) => self.find_service(name),
+            None => self
+                .target()
+                .map(|(service, _)| service)
+                .ok_or_else(|| ActionError(format!("usage: {command} SERVICE"))),
         }
+    }
+
+    fn change_command(&self, service: Result<ServiceName, ActionError>, change: Change) -> Command {
+        prompt(service.map(|service| self.change_prompt(service, change)))
+    }
+
+    fn backup_command(&self, action: Result<BackupAction, ActionError>) -> Command {
+        prompt(action.and_then(|action| self.backup_prompt(action)))
+    }
+
+    /// The names of the commands that the user's role allows.
+    fn permitted_commands(&self) -> impl Iterator<Item = &'static str> {
+        let permitted = COMMANDS.iter().filter(|spec| match spec.argument {
+            Argument::ServiceToChange => self.may_change(),
+            Argument::Node => self.is_admin(),
+            Argument::Nothing | Argument::Service => true,
+        });
+        permitted.map(|spec| spec.name)
     }
 
     /// The only service with this name, given with or without its project.
-    fn named(&self, text: &str) -> Result<ServiceName, String> {
-        let is_meant = |name: &&ServiceName| name.service.as_str() == text || name.to_string() == text;
-        let found: Vec<&ServiceName> = self.services.iter().map(|service| &service.name).filter(is_meant).collect();
-        match found.as_slice() {
-            [one] => Ok((*one).clone()),
-            [] => Err(format!("there is no service `{text}`")),
-            [first, ..] => Err(format!("several projects have a service `{text}`; use a full name such as {first}")),
+    fn find_service(&self, text: &str) -> Result<ServiceName, ActionError> {
+        let names = self.services.iter().map(|service| &service.name);
+        let matches: Vec<&ServiceName> =
+            names.filter(|name| name.service.as_str() == text || name.to_string() == text).collect();
+        match matches.as_slice() {
+            [name] => Ok((*name).clone()),
+            [] => Err(ActionError(format!("there is no service `{text}`"))),
+            [first, ..] => {
+                Err(ActionError(format!("several projects have a service `{text}`; use a full name such as {first}")))
+            }
         }
     }
 
     /// The completion of the line: the rest of a command, service or node name.
     pub(crate) fn completion(&self, line: &str) -> Option<String> {
-        let rest = |whole: &str, typed: &str| {
-            whole.strip_prefix(typed).filter(|rest| !rest.is_empty() && !typed.is_empty()).map(str::to_owned)
-        };
         match line.split_once(' ') {
             None => {
-                let mut known = WORDS.iter().map(|word| word.word).filter(|word| self.offers(word));
-                known.find_map(|word| rest(word, line)).or_else(|| self.complete_service(line))
+                self.permitted_commands().find_map(|name| remainder(name, line)).or_else(|| self.complete_service(line))
             }
-            Some((first, typed)) => {
-                match WORDS.iter().find(|word| word.word == first || word.also.contains(&first))?.takes {
-                    Takes::Nothing => None,
-                    Takes::Service | Takes::Changes => self.complete_service(typed),
-                    Takes::Node => self.nodes.iter().find_map(|node| rest(&node.name, typed)),
-                }
-            }
+            Some((first, typed)) => match find_command(first)?.argument {
+                Argument::Nothing => None,
+                Argument::Service | Argument::ServiceToChange => self.complete_service(typed),
+                Argument::Node => self.nodes.iter().find_map(|node| remainder(&node.name, typed)),
+            },
         }
     }
 
@@ -211,9 +228,28 @@ impl Model {
         if typed.is_empty() {
             return None;
         }
-        let names = || self.services.iter().map(|service| &service.name);
-        let by_own = names().find_map(|name| name.service.as_str().strip_prefix(typed).map(str::to_owned));
-        let whole = || names().find_map(|name| name.to_string().strip_prefix(typed).map(str::to_owned));
-        by_own.or_else(whole).filter(|rest| !rest.is_empty())
+        let mut names = self.services.iter().map(|service| &service.name);
+        names
+            .clone()
+            .find_map(|name| name.service.as_str().strip_prefix(typed).map(str::to_owned))
+            .or_else(|| names.find_map(|name| name.to_string().strip_prefix(typed).map(str::to_owned)))
+            .filter(|rest| !rest.is_empty())
     }
+}
+
+fn find_command(name: &str) -> Option<&'static CommandSpec> {
+    COMMANDS.iter().find(|spec| spec.name == name || spec.aliases.contains(&name))
+}
+
+fn prompt(mode: Result<Mode, ActionError>) -> Command {
+    mode.map_or_else(Command::Invalid, Command::Prompt)
+}
+
+fn open_view(service: Result<ServiceName, ActionError>, view: fn(ServiceName) -> View) -> Command {
+    service.map_or_else(Command::Invalid, |name| Command::Open(view(name)))
+}
+
+/// The part of `candidate` that completes a non-empty prefix.
+fn remainder(candidate: &str, typed: &str) -> Option<String> {
+    candidate.strip_prefix(typed).filter(|rest| !rest.is_empty() && !typed.is_empty()).map(str::to_owned)
 }

@@ -45,41 +45,46 @@ const HELP: &[(Role, &str, &str)] = &[
 type Hint = (&'static str, &'static str);
 
 pub fn help(model: &Model) -> Vec<Line<'static>> {
-    let role = model.me.as_ref().map_or(Role::Viewer, |me| me.role);
+    let role = model.user.as_ref().map_or(Role::Viewer, |user| user.role);
     let allowed = HELP.iter().filter(|(lowest, _, _)| *lowest <= role);
     allowed
-        .map(|(_, key, does)| Line::from(vec![Span::styled(format!("{key:<16}  "), CYAN), Span::raw(*does)]))
+        .map(|(_, key, effect)| Line::from(vec![Span::styled(format!("{key:<16}  "), CYAN), Span::raw(*effect)]))
         .collect()
 }
 
 /// The keys available to this user in the current view.
 pub fn keys(model: &Model) -> Vec<Hint> {
     match model.mode {
-        Mode::Ask(..) => return vec![("y", "yes"), ("n", "no")],
+        Mode::Confirm(..) => return vec![("y", "yes"), ("n", "no")],
         Mode::Form(_) => return vec![("enter", "save"), ("tab", "next field"), ("^u", "clear"), ("esc", "cancel")],
         Mode::Connecting(_) => return vec![("^c", "quit")],
         Mode::Browse | Mode::Command(_) | Mode::Filter(_) => {}
     }
-    let view = &model.place().view;
-    let mut keys = navigation(view).to_vec();
+
+    let view = &model.current_view().view;
+    let mut keys = navigation_hints(view).to_vec();
     if model.may_change() {
-        keys.extend_from_slice(changes(view, model.is_admin()));
+        keys.extend_from_slice(change_hints(view, model.is_admin()));
     }
-    if model.places.len() > 1 {
+
+    if model.view_stack.len() > 1 {
         keys.push(("esc", "back"));
     }
+
     keys.extend([("/", "filter"), (":", "go to")]);
     if matches!(view, View::Services | View::Nodes) {
         keys.push(("c", "charts"));
     }
+
     if model.may_change() && matches!(view, View::Services | View::Replicas(_) | View::Rollouts | View::Page(_)) {
         keys.extend([("y", "toml"), ("^d", "remove")]);
     }
+
     keys.push(("?", "help"));
     keys
 }
 
-fn navigation(view: &View) -> &'static [Hint] {
+fn navigation_hints(view: &View) -> &'static [Hint] {
     match view {
         View::Services | View::Rollouts | View::Events => &[("enter", "open"), ("l", "logs"), ("d", "why")],
         View::Replicas(_) => &[("enter", "logs"), ("d", "why")],
@@ -96,7 +101,7 @@ fn navigation(view: &View) -> &'static [Hint] {
     }
 }
 
-fn changes(view: &View, is_admin: bool) -> &'static [Hint] {
+fn change_hints(view: &View, is_admin: bool) -> &'static [Hint] {
     match view {
         View::Page(Page::Spec(_)) => &[("w", "write to a directory")],
         View::Jobs | View::Page(Page::Runs(_)) => &[("x", "run"), ("X", "stop")],

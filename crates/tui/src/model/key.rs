@@ -15,35 +15,40 @@ use crate::operation::Operation;
 use crate::page::{Page, Report};
 use crate::view::{Item, ReplicaScope, Sort, View};
 
-/// Longest line that can be typed.
-const TYPED_MAX: usize = 200;
+/// The maximum length of a command or a filter, in bytes.
+const INPUT_BYTES_MAX: usize = 200;
 
 impl Model {
     pub fn press(&mut self, key: KeyEvent) -> Vec<Intent> {
         if key.kind == KeyEventKind::Release {
             return Vec::new();
         }
+
         let control = key.modifiers.contains(KeyModifiers::CONTROL);
         if control && key.code == KeyCode::Char('c') {
             return vec![Intent::Quit];
         }
+
         self.settle();
         self.notice = None;
         let intents = match std::mem::replace(&mut self.mode, Mode::Browse) {
-            Mode::Browse => self.browse(key.code, control),
-            Mode::Command(line) => self.command(line, key.code, control),
-            Mode::Filter(before) => self.filter(before, key.code, control),
-            Mode::Form(form) => self.fill_in(form, key.code, control),
+            Mode::Browse => self.handle_browse_key(key.code, control),
+            Mode::Command(line) => self.handle_command_key(line, key.code, control),
+            Mode::Filter(previous) => self.handle_filter_key(previous, key.code, control),
+            Mode::Form(form) => self.handle_form_key(form, key.code, control),
             connecting @ Mode::Connecting(_) => {
                 self.mode = connecting;
                 Vec::new()
             }
-            Mode::Ask(_, intent) if matches!(key.code, KeyCode::Char('y' | 'Y')) && !control => self.confirm(intent),
-            Mode::Ask(..) => {
-                self.say("cancelled", false);
+            Mode::Confirm(_, intent) if matches!(key.code, KeyCode::Char('y' | 'Y')) && !control => {
+                self.confirm(intent)
+            }
+            Mode::Confirm(..) => {
+                self.show_info("cancelled");
                 Vec::new()
             }
         };
+
         self.settle();
         intents
     }
@@ -51,41 +56,43 @@ impl Model {
     fn confirm(&mut self, intent: Intent) -> Vec<Intent> {
         let Intent::Backup(action) = &intent else { return vec![intent] };
         self.operation = Some(Operation::new(action, self.now));
-        let shows_progress = matches!(self.place().view, View::Backups | View::Snapshots(_));
+        let shows_progress = matches!(self.current_view().view, View::Backups | View::Snapshots(_));
         let opened = if shows_progress { Vec::new() } else { self.open(View::Backups) };
         std::iter::once(intent).chain(opened).collect()
     }
 
-    fn fill_in(&mut self, mut form: Box<WebhookForm>, code: KeyCode, control: bool) -> Vec<Intent> {
+    fn handle_form_key(&mut self, mut form: Box<WebhookForm>, code: KeyCode, control: bool) -> Vec<Intent> {
         let mut intents = Vec::new();
         match code {
             KeyCode::Esc => return intents,
             _ if form.is_sending => {}
             KeyCode::Enter => match form.submit() {
                 Ok((name, action)) => intents.push(Intent::Webhook(name, action)),
-                Err(why) => self.say(why, true),
+                Err(error) => self.show_error(error.0),
             },
             _ => form.press(code, control),
         }
+
         self.mode = Mode::Form(form);
         intents
     }
 
-    fn command(&mut self, mut line: String, code: KeyCode, control: bool) -> Vec<Intent> {
+    fn handle_command_key(&mut self, mut line: String, code: KeyCode, control: bool) -> Vec<Intent> {
         match code {
-            KeyCode::Enter => return self.obey(&line),
+            KeyCode::Enter => return self.execute_command(&line),
             KeyCode::Esc => return Vec::new(),
             KeyCode::Tab | KeyCode::Right => line.push_str(&self.completion(&line).unwrap_or_default()),
             KeyCode::Backspace if line.pop().is_none() => return Vec::new(),
             KeyCode::Char('u') if control => line.clear(),
-            KeyCode::Char(c) if !control && line.len() < TYPED_MAX && !c.is_control() => line.push(c),
+            KeyCode::Char(c) if !control && line.len() < INPUT_BYTES_MAX && !c.is_control() => line.push(c),
             _ => {}
         }
+
         self.mode = Mode::Command(line);
         Vec::new()
     }
 
-    fn obey(&mut self, line: &str) -> Vec<Intent> {
+    fn execute_command(&mut self, line: &str) -> Vec<Intent> {
         use super::command::Command;
         match self.parse(line) {
             Command::Nothing => Vec::new(),
@@ -98,87 +105,91 @@ impl Model {
             }
             Command::Export(service, directory) => vec![Intent::Export(service, directory)],
             Command::SwitchContext(name) => self.switch_context(name),
-            Command::Wrong(why) => {
-                self.say(why, true);
+            Command::Invalid(error) => {
+                self.show_error(error.0);
                 Vec::new()
             }
         }
     }
 
-    fn filter(&mut self, before: String, code: KeyCode, control: bool) -> Vec<Intent> {
-        let filter = &mut self.place_mut().filter;
+    fn handle_filter_key(&mut self, previous: String, code: KeyCode, control: bool) -> Vec<Intent> {
+        let filter = &mut self.current_view_mut().filter;
         match code {
             KeyCode::Enter => return Vec::new(),
             KeyCode::Esc => {
-                *filter = before;
+                *filter = previous;
                 return Vec::new();
             }
             KeyCode::Backspace if filter.pop().is_none() => return Vec::new(),
             KeyCode::Char('u') if control => filter.clear(),
-            KeyCode::Char(c) if !control && filter.len() < TYPED_MAX && !c.is_control() => filter.push(c),
+            KeyCode::Char(c) if !control && filter.len() < INPUT_BYTES_MAX && !c.is_control() => filter.push(c),
             _ => {}
         }
-        self.mode = Mode::Filter(before);
+
+        self.mode = Mode::Filter(previous);
         Vec::new()
     }
 
-    fn browse(&mut self, code: KeyCode, control: bool) -> Vec<Intent> {
+    fn handle_browse_key(&mut self, code: KeyCode, control: bool) -> Vec<Intent> {
         let page =
             isize::try_from(areas(self, self.size.0, self.size.1).body.height.saturating_sub(1).max(1)).unwrap_or(1);
         match (code, control) {
             (KeyCode::Char(':'), false) => self.mode = Mode::Command(String::new()),
-            (KeyCode::Char('/'), false) => self.mode = Mode::Filter(self.place().filter.clone()),
+            (KeyCode::Char('/'), false) => self.mode = Mode::Filter(self.current_view().filter.clone()),
             (KeyCode::Char('?') | KeyCode::F(1), false) => return self.open(View::Help),
-            (KeyCode::Esc, _) if !self.place().filter.is_empty() => self.place_mut().filter.clear(),
+            (KeyCode::Esc, _) if !self.current_view().filter.is_empty() => self.current_view_mut().filter.clear(),
             (KeyCode::Esc, _) => return self.back(),
-            (KeyCode::Char('q'), false) if self.places.len() == 1 => return vec![Intent::Quit],
+            (KeyCode::Char('q'), false) if self.view_stack.len() == 1 => return vec![Intent::Quit],
             (KeyCode::Char('q'), false) => return self.back(),
-            (KeyCode::Char('j') | KeyCode::Down, false) => self.go(1),
-            (KeyCode::Char('k') | KeyCode::Up, false) => self.go(-1),
-            (KeyCode::PageDown | KeyCode::Char(' '), false) | (KeyCode::Char('f'), true) => self.go(page),
-            (KeyCode::PageUp, false) | (KeyCode::Char('b'), true) => self.go(-page),
-            (KeyCode::Char('g') | KeyCode::Home, false) => self.go(isize::MIN),
-            (KeyCode::Char('G') | KeyCode::End, false) => self.go(isize::MAX),
-            (KeyCode::Enter, _) => return self.enter(),
+            (KeyCode::Char('j') | KeyCode::Down, false) => self.move_by(1),
+            (KeyCode::Char('k') | KeyCode::Up, false) => self.move_by(-1),
+            (KeyCode::PageDown | KeyCode::Char(' '), false) | (KeyCode::Char('f'), true) => self.move_by(page),
+            (KeyCode::PageUp, false) | (KeyCode::Char('b'), true) => self.move_by(-page),
+            (KeyCode::Char('g') | KeyCode::Home, false) => self.move_by(isize::MIN),
+            (KeyCode::Char('G') | KeyCode::End, false) => self.move_by(isize::MAX),
+            (KeyCode::Enter, _) => return self.open_selection(),
             (KeyCode::Char('d'), true) => self.enter_mode(self.removal_prompt()),
-            (KeyCode::Char(c), false) => return self.letter(c),
+            (KeyCode::Char(c), false) => return self.handle_letter(c),
             _ => {}
         }
+
         Vec::new()
     }
 
-    fn letter(&mut self, c: char) -> Vec<Intent> {
-        if let View::Logs(of) = &self.place().view {
+    fn handle_letter(&mut self, c: char) -> Vec<Intent> {
+        if let View::Logs(selector) = &self.current_view().view {
             match c {
                 't' => self.log.times = !self.log.times,
                 'w' => self.log.wraps = !self.log.wraps,
                 'l' | 'p' => {
-                    let of = LogSelector { past: c == 'p', ..of.clone() };
-                    if self.place().view != View::Logs(of.clone()) {
+                    let selector = LogSelector { past: c == 'p', ..selector.clone() };
+                    if self.current_view().view != View::Logs(selector.clone()) {
                         // Replaces the current view, so Escape leaves both.
-                        *self.place_mut() = ViewState::new(View::Logs(of.clone()));
+                        *self.current_view_mut() = ViewState::new(View::Logs(selector.clone()));
                         self.log = crate::log::Log::new(&self.log);
-                        return vec![Intent::Read(of)];
+                        return vec![Intent::Read(selector)];
                     }
                 }
-                _ => return self.act(c),
+                _ => return self.handle_service_key(c),
             }
             return Vec::new();
         }
-        if let Some(sort) = self.place().view.sorts().iter().copied().find(|sort| sort.letter() == c) {
-            let place = self.place_mut();
-            place.sort = match place.sort {
-                Some((now, backwards)) if now == sort => Some((sort, !backwards)),
+
+        if let Some(sort) = self.current_view().view.sorts().iter().copied().find(|sort| sort.letter() == c) {
+            let view_state = self.current_view_mut();
+            view_state.sort = match view_state.sort {
+                Some((current, is_reversed)) if current == sort => Some((sort, !is_reversed)),
                 None if sort == Sort::Name => Some((sort, true)),
                 Some(_) | None => Some((sort, false)),
             };
             return Vec::new();
         }
-        self.operate(c).unwrap_or_else(|| self.act(c))
+
+        self.handle_view_key(c).unwrap_or_else(|| self.handle_service_key(c))
     }
 
     /// Handles the letter keys that act on the selected service.
-    fn act(&mut self, c: char) -> Vec<Intent> {
+    fn handle_service_key(&mut self, c: char) -> Vec<Intent> {
         if c == 'c' {
             let subject = match (self.selected(), self.target()) {
                 (Some(Item::Node(node)), _) => MetricSubject::Node(node.name.clone()),
@@ -187,13 +198,16 @@ impl Model {
             };
             return self.open(View::Charts(subject));
         }
+
         if !matches!(c, 'l' | 'p' | 's' | 'd' | 'y' | 'r') {
             return Vec::new();
         }
+
         let Some((service, replica)) = self.target() else {
-            self.say("no service is selected", true);
+            self.show_error("no service is selected");
             return Vec::new();
         };
+
         match c {
             'l' | 'p' => self.open(View::Logs(LogSelector { service, replica, past: c == 'p' })),
             's' => vec![Intent::Shell(service, replica)],
@@ -206,11 +220,12 @@ impl Model {
         }
     }
 
-    fn enter(&mut self) -> Vec<Intent> {
-        if let View::Page(page) = &self.place().view {
+    fn open_selection(&mut self) -> Vec<Intent> {
+        if let View::Page(page) = &self.current_view().view {
             let service = page.service().clone();
             return self.open(View::Replicas(ReplicaScope::Service(service)));
         }
+
         let Some(item) = self.selected() else { return Vec::new() };
         let view = match item {
             Item::Replica(service, replica) => {
@@ -234,22 +249,23 @@ impl Model {
                 None => return Vec::new(),
             },
         };
+
         self.open(view)
     }
 
-    /// Moves up or down by `by` rows.
-    fn go(&mut self, by: isize) {
-        match &self.place().view {
+    /// Moves up or down by `delta` rows.
+    fn move_by(&mut self, delta: isize) {
+        match &self.current_view().view {
             View::Logs(_) => {
-                let filter = self.place().filter.clone();
-                match by {
+                let filter = self.current_view().filter.clone();
+                match delta {
                     isize::MIN => self.log.show_first(),
                     isize::MAX => self.log.follow(),
-                    by => self.log.scroll(by, &filter),
+                    delta => self.log.scroll(delta, &filter),
                 }
             }
-            View::Page(_) | View::Report(_) | View::Help => self.text.top = self.text.top.saturating_add_signed(by),
-            _ => self.select(|at, _| at.saturating_add_signed(by)),
+            View::Page(_) | View::Report(_) | View::Help => self.text.top = self.text.top.saturating_add_signed(delta),
+            _ => self.select(|index, _| index.saturating_add_signed(delta)),
         }
     }
 }

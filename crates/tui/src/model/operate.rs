@@ -6,7 +6,7 @@ use orca_model::id::ServiceName;
 use orca_model::state::Availability;
 
 use crate::Intent;
-use crate::action::{BackupAction, Change, NodeChange, WebhookAction};
+use crate::action::{ActionError, BackupAction, Change, NodeChange, WebhookAction};
 use crate::backups::BackupSubject;
 use crate::form::WebhookForm;
 use crate::model::{Mode, Model};
@@ -16,8 +16,8 @@ use crate::view::{Item, View};
 
 impl Model {
     /// Handles a letter that has its own meaning in the current view. Returns `None` for other letters.
-    pub(super) fn operate(&mut self, letter: char) -> Option<Vec<Intent>> {
-        let view = &self.place().view;
+    pub(super) fn handle_view_key(&mut self, letter: char) -> Option<Vec<Intent>> {
+        let view = &self.current_view().view;
         let has_volumes = matches!(view, View::Backups | View::Snapshots(_) | View::Volumes);
         let has_jobs = matches!(view, View::Jobs | View::Page(Page::Runs(_)));
         let mode = match (view, letter) {
@@ -32,79 +32,89 @@ impl Model {
             }
             (_, 'x') if has_jobs => self.selected_service().map(|job| self.change_prompt(job, Change::Run)),
             (_, 'X') if has_jobs => self.stop_prompt(),
-            (_, 'b') if has_volumes => self.backup_scope().and_then(|it| self.backup_prompt(BackupAction::Create(it))),
-            (_, 'v') if has_volumes => self.backup_scope().and_then(|it| self.backup_prompt(BackupAction::Drill(it))),
+            (_, 'b') if has_volumes => {
+                self.backup_scope().and_then(|scope| self.backup_prompt(BackupAction::Create(scope)))
+            }
+            (_, 'v') if has_volumes => {
+                self.backup_scope().and_then(|scope| self.backup_prompt(BackupAction::Drill(scope)))
+            }
             (_, 'B') if has_volumes => self.backup_prompt(BackupAction::Create(None)),
             (_, 'R') if has_volumes => self.restore_action().and_then(|action| self.backup_prompt(action)),
             _ => return None,
         };
+
         self.enter_mode(mode);
         Some(Vec::new())
     }
 
     /// Opens a prompt or form, or shows why there is none.
-    pub(super) fn enter_mode(&mut self, mode: Result<Mode, String>) {
+    pub(super) fn enter_mode(&mut self, mode: Result<Mode, ActionError>) {
         match mode {
             Ok(mode) => self.mode = mode,
-            Err(why) => self.say(why, true),
+            Err(error) => self.show_error(error.0),
         }
     }
 
-    pub(super) fn selected_service(&self) -> Result<ServiceName, String> {
-        self.target().map(|(service, _)| service).ok_or_else(|| "no service is selected".to_owned())
+    pub(super) fn selected_service(&self) -> Result<ServiceName, ActionError> {
+        self.target().map(|(service, _)| service).ok_or_else(|| ActionError::new("no service is selected"))
     }
 
     pub(super) fn change_prompt(&self, service: ServiceName, change: Change) -> Mode {
-        let known = self.service(&service);
-        let replicas = count(known.map_or(0, |known| known.replicas.len() as u64), "replica");
+        let status = self.service(&service);
+        let replicas = count(status.map_or(0, |status| status.replicas.len() as u64), "replica");
         let question = match change {
             Change::Restart => format!("Restart {service} ({replicas}, one at a time)?"),
             Change::Redeploy => format!("Pull the image of {service} again and replace its {replicas}?"),
             Change::Stop => format!("Stop {service} and its {replicas}?"),
             Change::Start => format!("Start {service}?"),
-            Change::Scale(to) => format!("Scale {service} to {}?", count(to, "replica")),
+            Change::Scale(replica_count) => format!("Scale {service} to {}?", count(replica_count, "replica")),
             Change::Promote => format!("Promote the canary of {service}?"),
             Change::Rollback => format!("Roll {service} back to the previous revision?"),
             Change::Remove => format!("Remove {service} and its {replicas} (its volumes are kept)?"),
             Change::Run => format!("Run {service} now?"),
             Change::StopAttempt(number) => format!("Stop attempt {number} of {service}?"),
         };
-        Mode::Ask(question, Intent::Change(service, change))
+
+        Mode::Confirm(question, Intent::Change(service, change))
     }
 
     /// The prompt for Ctrl-D. A row that only refers to a service never removes that service.
-    pub(super) fn removal_prompt(&self) -> Result<Mode, String> {
-        match self.place().view {
+    pub(super) fn removal_prompt(&self) -> Result<Mode, ActionError> {
+        match self.current_view().view {
             View::Webhooks => self.stored_webhook().map(|WebhookRow { name, .. }| {
                 let question = format!("Remove webhook {name}? Its URL and secret become invalid.");
-                Mode::Ask(question, Intent::Webhook(name.clone(), WebhookAction::Remove))
+                Mode::Confirm(question, Intent::Webhook(name.clone(), WebhookAction::Remove))
             }),
-            View::Volumes => Err("use `orca volume rm` to delete a volume".to_owned()),
+            View::Volumes => Err(ActionError::new("use `orca volume rm` to delete a volume")),
             View::Backups | View::Snapshots(_) => {
-                Err("`[backup] keep` determines which backups are deleted".to_owned())
+                Err(ActionError::new("`[backup] keep` determines which backups are deleted"))
             }
-            View::Findings => Err("a finding disappears when its cause is fixed".to_owned()),
+            View::Findings => Err(ActionError::new("a finding disappears when its cause is fixed")),
             _ => self.selected_service().map(|service| self.change_prompt(service, Change::Remove)),
         }
     }
 
-    fn stop_prompt(&self) -> Result<Mode, String> {
+    fn stop_prompt(&self) -> Result<Mode, ActionError> {
         let job = self.selected_service()?;
         let running = self.job(&job).and_then(|job| job.attempts.iter().rfind(|attempt| attempt.ended.is_none()));
-        let number = running.ok_or_else(|| format!("{job} is not running"))?.number;
+        let number = running.ok_or_else(|| ActionError(format!("{job} is not running")))?.number;
         Ok(self.change_prompt(job, Change::StopAttempt(number)))
     }
 
-    /// For the node with this name, or else the selected one.
-    pub(super) fn node_prompt(&self, name: Option<&str>, availability: Availability) -> Result<Mode, String> {
+    /// The prompt to drain or undrain the node with this name, or else the selected one.
+    pub(super) fn node_prompt(&self, name: Option<&str>, availability: Availability) -> Result<Mode, ActionError> {
         let node = match (name, self.selected()) {
-            (Some(name), _) => {
-                self.nodes.iter().find(|node| node.name == name).ok_or_else(|| format!("there is no node `{name}`"))?
-            }
+            (Some(name), _) => self
+                .nodes
+                .iter()
+                .find(|node| node.name == name)
+                .ok_or_else(|| ActionError(format!("there is no node `{name}`")))?,
             (None, Some(Item::Node(node))) => node,
-            (None, _) => return Err("no node is selected; add its name to the command".to_owned()),
+            (None, _) => return Err(ActionError::new("no node is selected; add its name to the command")),
         };
-        let (name, replicas) = (&node.name, count(node.replicas, "replica"));
+
+        let name = &node.name;
+        let replicas = count(node.replicas, "replica");
         let question = match (availability, node.keeps.as_slice()) {
             (Availability::Serve, _) => format!("Allow replicas on {name} again?"),
             (Availability::Drain | Availability::Leave, []) => format!("Drain {name} and move its {replicas}?"),
@@ -113,77 +123,82 @@ impl Model {
                 count(pinned.len() as u64, "service")
             ),
         };
-        Ok(Mode::Ask(question, Intent::Node(NodeChange { node: name.clone(), availability })))
+
+        Ok(Mode::Confirm(question, Intent::Node(NodeChange { node: name.clone(), availability })))
     }
 
     /// The service of the selected volume. The cluster state is only backed up together with all volumes.
-    fn backup_scope(&self) -> Result<Option<ServiceName>, String> {
+    fn backup_scope(&self) -> Result<Option<ServiceName>, ActionError> {
         match self.selected() {
             Some(Item::Backup(row)) if row.subject == BackupSubject::State => Ok(None),
-            Some(_) | None => self.volume_user().map(Some),
+            Some(_) | None => self.selected_volume_service().map(Some),
         }
     }
 
-    fn volume_user(&self) -> Result<ServiceName, String> {
-        self.selected_service().map_err(|_| "select a volume that a service uses".to_owned())
+    fn selected_volume_service(&self) -> Result<ServiceName, ActionError> {
+        self.selected_service().map_err(|_| ActionError::new("select a volume that a service uses"))
     }
 
-    fn restore_action(&self) -> Result<BackupAction, String> {
+    fn restore_action(&self) -> Result<BackupAction, ActionError> {
         let snapshot = match self.selected() {
             Some(Item::Backup(row)) if row.subject == BackupSubject::State => {
-                return Err("use `orca backup restore --state FILE` to retrieve the cluster state".to_owned());
+                return Err(ActionError::new("use `orca backup restore --state FILE` to retrieve the cluster state"));
             }
             Some(Item::Snapshot(_, snapshot)) => Some(snapshot.id.clone()),
             Some(_) | None => None,
         };
-        Ok(BackupAction::Restore(self.volume_user()?, snapshot))
+        Ok(BackupAction::Restore(self.selected_volume_service()?, snapshot))
     }
 
-    pub(super) fn backup_prompt(&self, action: BackupAction) -> Result<Mode, String> {
+    pub(super) fn backup_prompt(&self, action: BackupAction) -> Result<Mode, ActionError> {
         if let Some(running) = self.operation.as_ref().filter(|operation| operation.is_running()) {
-            return Err(format!("{} is still running", running.title()));
+            return Err(ActionError(format!("{} is still running", running.title())));
         }
+
         let question = match &action {
             BackupAction::Create(Some(service)) => format!("Back up the volumes of {service}?"),
             BackupAction::Create(None) => "Back up all volumes and the cluster state?".to_owned(),
             BackupAction::Drill(Some(service)) => format!("Test a restore of the latest backup of {service}?"),
             BackupAction::Drill(None) => "Test a restore of all latest backups?".to_owned(),
             BackupAction::Restore(service, id) => {
-                let mut all = self.backup_listing.volumes.iter().flat_map(|volume| &volume.snapshots);
-                let backup = match all.find(|snapshot| Some(&snapshot.id) == id.as_ref()) {
-                    Some(snapshot) => format!("backup {} from {}", snapshot.short_id(), (self.setup.date)(snapshot.at)),
+                let mut snapshots = self.backup_listing.volumes.iter().flat_map(|volume| &volume.snapshots);
+                let backup = match snapshots.find(|snapshot| Some(&snapshot.id) == id.as_ref()) {
+                    Some(snapshot) => {
+                        format!("backup {} from {}", snapshot.short_id(), (self.options.date)(snapshot.at))
+                    }
                     None => "its latest backup".to_owned(),
                 };
                 format!("Stop {service} and replace the data in all its volumes with {backup}?")
             }
         };
-        Ok(Mode::Ask(question, Intent::Backup(action)))
+
+        Ok(Mode::Confirm(question, Intent::Backup(action)))
     }
 
-    fn selected_webhook(&self) -> Result<&WebhookRow, String> {
+    fn selected_webhook(&self) -> Result<&WebhookRow, ActionError> {
         match self.selected() {
             Some(Item::Webhook(webhook)) => Ok(webhook),
-            Some(_) | None => Err("no webhook is selected".to_owned()),
+            Some(_) | None => Err(ActionError::new("no webhook is selected")),
         }
     }
 
     /// The selected webhook, unless it is the repository of `[gitops]`.
-    fn stored_webhook(&self) -> Result<&WebhookRow, String> {
+    fn stored_webhook(&self) -> Result<&WebhookRow, ActionError> {
         let webhook = self.selected_webhook()?;
         match webhook.url {
             Some(_) => Ok(webhook),
-            None => Err(format!("{} is polled; change `[gitops]` in cluster.toml instead", webhook.name)),
+            None => Err(ActionError(format!("{} is polled; change `[gitops]` in cluster.toml instead", webhook.name))),
         }
     }
 
     fn test_webhook(&mut self) -> Vec<Intent> {
         match self.selected_webhook().map(|webhook| webhook.name.clone()) {
             Ok(name) => {
-                self.say(format!("testing {name}"), false);
+                self.show_info(format!("testing {name}"));
                 vec![Intent::Webhook(name, WebhookAction::Test)]
             }
-            Err(why) => {
-                self.say(why, true);
+            Err(error) => {
+                self.show_error(error.0);
                 Vec::new()
             }
         }
@@ -196,16 +211,16 @@ impl Model {
     }
 }
 
-fn edit_form(webhook: &WebhookRow) -> Result<Mode, String> {
+fn edit_form(webhook: &WebhookRow) -> Result<Mode, ActionError> {
     match webhook.kind {
-        WebhookKind::Service | WebhookKind::Infra => Ok(Mode::Form(Box::new(WebhookForm::of(webhook)))),
+        WebhookKind::Service | WebhookKind::Infra => Ok(Mode::Form(Box::new(WebhookForm::from_row(webhook)))),
         WebhookKind::Previews => {
-            Err("a webhook for pull requests cannot be edited; remove it and add another".to_owned())
+            Err(ActionError::new("a webhook for pull requests cannot be edited; remove it and add another"))
         }
     }
 }
 
 fn deploy_prompt(WebhookRow { name, settings, .. }: &WebhookRow) -> Mode {
     let question = format!("Trigger webhook {name} now, as a push to {} would?", settings.branch);
-    Mode::Ask(question, Intent::Webhook(name.clone(), WebhookAction::Deploy))
+    Mode::Confirm(question, Intent::Webhook(name.clone(), WebhookAction::Deploy))
 }

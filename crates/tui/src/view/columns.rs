@@ -12,11 +12,12 @@ pub enum Align {
 
 #[derive(Debug, Clone, Copy)]
 pub struct Column {
-    pub head: &'static str,
+    pub heading: &'static str,
+    /// The maximum width for the first column, and 0 for a column that takes the remaining width.
     pub width: u16,
-    pub side: Align,
+    pub align: Align,
     /// Columns with higher values are dropped first; 0 is never dropped.
-    pub spare: u8,
+    pub drop_priority: u8,
     pub sort: Option<Sort>,
 }
 
@@ -25,43 +26,43 @@ pub type ColumnSpan = Option<(u16, u16)>;
 
 const GAP: u16 = 2;
 /// The minimum useful width of the last column.
-const LAST_MIN: u16 = 26;
+const LAST_WIDTH_MIN: u16 = 26;
 
-const fn left(head: &'static str, width: u16, spare: u8) -> Column {
-    Column { head, width, side: Align::Left, spare, sort: None }
+const fn left(heading: &'static str, width: u16, drop_priority: u8) -> Column {
+    Column { heading, width, align: Align::Left, drop_priority, sort: None }
 }
 
-const fn right(head: &'static str, width: u16, spare: u8) -> Column {
-    Column { head, width, side: Align::Right, spare, sort: None }
+const fn right(heading: &'static str, width: u16, drop_priority: u8) -> Column {
+    Column { heading, width, align: Align::Right, drop_priority, sort: None }
 }
 
-const fn by(column: Column, sort: Sort) -> Column {
+const fn sortable(column: Column, sort: Sort) -> Column {
     Column { sort: Some(sort), ..column }
 }
 
 const SERVICES: &[Column] = &[
-    by(left("SERVICE", 36, 0), Sort::Name),
-    by(left("STATE", 13, 1), Sort::State),
+    sortable(left("SERVICE", 36, 0), Sort::Name),
+    sortable(left("STATE", 13, 1), Sort::State),
     right("READY", 5, 2),
-    by(right("REQ/S", 6, 4), Sort::Requests),
-    by(right("P99", 7, 6), Sort::Latency),
-    by(right("5XX", 5, 5), Sort::Errors),
-    by(right("CPU", 5, 8), Sort::Cpu),
-    by(right("MEMORY", 7, 7), Sort::Memory),
-    by(right("AGE", 4, 3), Sort::Age),
+    sortable(right("REQ/S", 6, 4), Sort::Requests),
+    sortable(right("P99", 7, 6), Sort::Latency),
+    sortable(right("5XX", 5, 5), Sort::Errors),
+    sortable(right("CPU", 5, 8), Sort::Cpu),
+    sortable(right("MEMORY", 7, 7), Sort::Memory),
+    sortable(right("AGE", 4, 3), Sort::Age),
     left("SOURCE OR ERROR", 0, 0),
 ];
 
 const REPLICAS: &[Column] = &[
-    by(left("REPLICA", 40, 0), Sort::Name),
+    sortable(left("REPLICA", 40, 0), Sort::Name),
     left("NODE", 10, 2),
     right("REV", 4, 4),
-    by(left("STATE", 16, 0), Sort::State),
-    by(right("CPU", 5, 5), Sort::Cpu),
-    by(right("MEMORY", 7, 5), Sort::Memory),
+    sortable(left("STATE", 16, 0), Sort::State),
+    sortable(right("CPU", 5, 5), Sort::Cpu),
+    sortable(right("MEMORY", 7, 5), Sort::Memory),
     right("BUSY", 5, 6),
     right("RESTARTS", 8, 3),
-    by(right("AGE", 4, 1), Sort::Age),
+    sortable(right("AGE", 4, 1), Sort::Age),
     left("ADDRESS OR ERROR", 0, 0),
 ];
 
@@ -75,12 +76,12 @@ const ROLLOUTS: &[Column] = &[
 ];
 
 const NODES: &[Column] = &[
-    by(left("NODE", 24, 0), Sort::Name),
-    by(left("STATE", 18, 0), Sort::State),
+    sortable(left("NODE", 24, 0), Sort::Name),
+    sortable(left("STATE", 18, 0), Sort::State),
     left("ROLE", 15, 2),
     right("REPLICAS", 8, 1),
-    by(right("CPU", 5, 4), Sort::Cpu),
-    by(right("MEMORY FREE", 17, 3), Sort::Memory),
+    sortable(right("CPU", 5, 4), Sort::Cpu),
+    sortable(right("MEMORY FREE", 17, 3), Sort::Memory),
     right("DISK FREE", 9, 5),
     left("ADDRESS, VERSION, LABELS", 0, 6),
 ];
@@ -154,66 +155,80 @@ impl View {
     }
 }
 
-/// The offset and width of each column. `first` is the width of the longest name.
-pub fn share(columns: &[Column], first: u16, total: u16) -> Vec<ColumnSpan> {
-    let Some((head, rest)) = columns.split_first() else { return Vec::new() };
-    let first = first.max(u16::try_from(head.head.len()).unwrap_or(0)).min(head.width);
-    let mut shown: Vec<bool> = vec![true; columns.len()];
-    let least = |shown: &[bool]| {
-        let fixed = rest.iter().zip(&shown[1..]).filter(|(_, shown)| **shown);
-        let needed = |column: &Column| if column.width == 0 { LAST_MIN } else { column.width } + GAP;
-        first + fixed.map(|(column, _)| needed(column)).sum::<u16>()
-    };
-    while least(&shown) > total {
-        let spare = (1..columns.len()).filter(|at| shown[*at] && columns[*at].spare > 0);
-        let Some(at) = spare.max_by_key(|at| columns[*at].spare) else { break };
-        shown[at] = false;
+/// The offset and width of each column. `first_width` is the width of the longest name.
+pub fn lay_out_columns(columns: &[Column], first_width: u16, total: u16) -> Vec<ColumnSpan> {
+    let Some((first_column, rest)) = columns.split_first() else { return Vec::new() };
+    let first_width = first_width.max(u16::try_from(first_column.heading.len()).unwrap_or(0)).min(first_column.width);
+
+    let mut is_visible: Vec<bool> = vec![true; columns.len()];
+    while required_width(first_width, rest, &is_visible[1..]) > total {
+        let droppable = (1..columns.len()).filter(|index| is_visible[*index] && columns[*index].drop_priority > 0);
+        let Some(index) = droppable.max_by_key(|index| columns[*index].drop_priority) else { break };
+        is_visible[index] = false;
     }
+
     let mut x = 0;
-    let mut rooms = Vec::with_capacity(columns.len());
+    let mut spans = Vec::with_capacity(columns.len());
+
     // If even the required columns do not fit, names are limited to half the width and the last columns are omitted.
-    let first = if least(&shown) > total { first.min(total / 2) } else { first };
-    for (at, column) in columns.iter().enumerate() {
-        let width = match (at, column.width) {
-            (0, _) => first,
+    let first_width = if required_width(first_width, rest, &is_visible[1..]) > total {
+        first_width.min(total / 2)
+    } else {
+        first_width
+    };
+
+    for (index, column) in columns.iter().enumerate() {
+        let width = match (index, column.width) {
+            (0, _) => first_width,
             (_, 0) => total.saturating_sub(x),
             (_, fixed) => fixed,
         };
-        if !shown[at] || x >= total {
-            rooms.push(None);
+        if !is_visible[index] || x >= total {
+            spans.push(None);
             continue;
         }
         let width = width.min(total - x);
-        rooms.push(Some((x, width)));
+        spans.push(Some((x, width)));
         x += width + GAP;
     }
-    rooms
+
+    spans
+}
+
+/// The width that the first column and the visible ones among `rest` need.
+fn required_width(first_width: u16, rest: &[Column], is_visible: &[bool]) -> u16 {
+    let visible = rest.iter().zip(is_visible).filter(|(_, is_visible)| **is_visible);
+    let widths = visible.map(|(column, _)| if column.width == 0 { LAST_WIDTH_MIN } else { column.width });
+    first_width + widths.map(|width| width + GAP).sum::<u16>()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// The headings that fit into this width. Asserts that no columns overlap.
+    fn visible_headings(total: u16) -> String {
+        let spans = lay_out_columns(SERVICES, 12, total);
+        let mut end = 0;
+        for (offset, width) in spans.iter().flatten() {
+            assert!(*offset >= end);
+            end = offset + width;
+        }
+        assert!(end <= total);
+
+        let visible = SERVICES.iter().zip(&spans).filter(|(_, span)| span.is_some());
+        visible.map(|(column, _)| column.heading).collect::<Vec<_>>().join(" ")
+    }
+
     #[test]
-    fn columns_go_one_by_one_and_no_width_is_too_small() {
-        let heads = |width: u16| -> String {
-            let rooms = share(SERVICES, 12, width);
-            let mut end = 0;
-            for (begin, width) in rooms.iter().flatten() {
-                assert!(*begin >= end);
-                end = begin + width;
-            }
-            assert!(end <= width);
-            let shown = SERVICES.iter().zip(&rooms).filter(|(_, room)| room.is_some());
-            shown.map(|(column, _)| column.head).collect::<Vec<_>>().join(" ")
-        };
+    fn columns_are_dropped_one_by_one_and_no_width_is_too_small() {
         expect_test::expect![[r#"
             160: SERVICE STATE READY REQ/S P99 5XX CPU MEMORY AGE SOURCE OR ERROR
             80: SERVICE STATE READY REQ/S AGE SOURCE OR ERROR
             40: SERVICE SOURCE OR ERROR
             20: SERVICE SOURCE OR ERROR
         "#]]
-        .assert_eq(&[160, 80, 40, 20].map(|width| format!("{width}: {}\n", heads(width))).concat());
-        (0..200).for_each(|width| drop(heads(width)));
+        .assert_eq(&[160, 80, 40, 20].map(|width| format!("{width}: {}\n", visible_headings(width))).concat());
+        (0..200).for_each(|width| drop(visible_headings(width)));
     }
 }

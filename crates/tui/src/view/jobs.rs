@@ -11,15 +11,15 @@ use ratatui::text::Line;
 use crate::labels::brief_age;
 use crate::paint::{CYAN, DIM, GREEN, PLAIN, RED, YELLOW, clean, text};
 
-/// The attempts of a job also include one-off commands.
+/// The latest run of a job. Its other attempts are one-off commands.
 pub fn last_run(job: &ServiceAttempts) -> Option<&AttemptStatus> {
     job.attempts.iter().rfind(|attempt| matches!(attempt.purpose, AttemptPurpose::Job { .. }))
 }
 
 pub fn job_cells(job: &ServiceAttempts, now: Timestamp) -> Vec<Line<'static>> {
-    let next = job.retry.or(job.next).map(|at| match at.since(now) {
+    let next = job.retry.or(job.next).map(|time| match time.since(now) {
         Duration::ZERO => text(PLAIN, "now"),
-        left => text(if job.retry.is_some() { YELLOW } else { PLAIN }, brief_age(left)),
+        remaining => text(if job.retry.is_some() { YELLOW } else { PLAIN }, brief_age(remaining)),
     });
     vec![
         text(PLAIN, job.service.to_string()),

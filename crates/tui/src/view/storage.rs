@@ -24,6 +24,7 @@ pub fn volume_cells(volume: &ListedVolume, now: Timestamp) -> Vec<Line<'static>>
         VolumeStatus::Deleting => (DIM, "deleting"),
         VolumeStatus::Absent => (DIM, "absent"),
     };
+
     let services: Vec<&str> = volume.services.iter().map(|name| name.service.as_str()).collect();
     let retained = volume.retained.len() as u64;
     vec![
@@ -44,12 +45,14 @@ pub fn volume_detail(volume: &ListedVolume, now: Timestamp) -> Vec<Line<'static>
     };
     let removed = if volume.stored.node_removed { ", which was removed" } else { "" };
     let mut lines = vec![text(DIM, clean(&format!("{location} on {}{removed}", volume.stored.node)))];
-    let copies = volume.retained.iter().map(|copy| match copy.expires.map(|at| at.since(now)) {
+
+    let copies = volume.retained.iter().map(|copy| match copy.expires.map(|time| time.since(now)) {
         _ if copy.deleting => format!("{} (being deleted)", copy.stored.node),
         Some(Duration::ZERO) => format!("{} (expired)", copy.stored.node),
-        Some(left) => format!("{} (expires in {})", copy.stored.node, brief_age(left)),
+        Some(remaining) => format!("{} (expires in {})", copy.stored.node, brief_age(remaining)),
         None => format!("{} (kept until removed)", copy.stored.node),
     });
+
     let copies: Vec<String> = copies.collect();
     if !copies.is_empty() {
         lines.push(text(DIM, clean(&format!("retained: {}", copies.join(", ")))));
@@ -66,13 +69,13 @@ pub fn backup_name(row: &BackupRow) -> Line<'static> {
 }
 
 pub fn backup_cells(row: &BackupRow, now: Timestamp) -> Vec<Line<'static>> {
-    let (style, word) = row.state.label();
+    let (style, label) = row.state.label();
     vec![
         backup_name(row),
-        text(style, word),
-        row.last.map(|at| text(PLAIN, brief_age(now.since(at)))).unwrap_or_default(),
+        text(style, label),
+        row.last.map(|time| text(PLAIN, brief_age(now.since(time)))).unwrap_or_default(),
         if row.bytes == 0 { Line::default() } else { text(PLAIN, Memory(row.bytes).to_string()) },
-        text(DIM, grouped(row.kept as u64)),
+        text(DIM, grouped(row.backup_count as u64)),
         text(if row.state > BackupState::Good { style } else { DIM }, clean(&row.details)),
     ]
 }

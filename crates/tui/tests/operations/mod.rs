@@ -15,24 +15,24 @@ use orca_tui::{
 };
 
 use crate::world::resources::{backups, finding, history, job, listing, volume};
-use crate::world::{NOW, at, event, shop};
-use crate::{model, name, picture, press};
+use crate::world::{NOW, event, seconds_ago, shop};
+use crate::{model, name, press, render};
 
 /// The rows of a frame, with single spaces between words.
 fn rows(model: &mut Model) -> Vec<String> {
-    let words = |row: &str| row[1..].split_whitespace().collect::<Vec<_>>().join(" ");
-    picture(model, 120, 24).lines().map(words).collect()
+    render(model, 120, 24).lines().map(|row| row[1..].split_whitespace().collect::<Vec<_>>().join(" ")).collect()
 }
 
 /// Asserts that the frame has these consecutive rows.
 #[track_caller]
-fn shows(model: &mut Model, expected: &[&str]) {
+fn assert_shows(model: &mut Model, expected: &[&str]) {
     let rows = rows(model);
     assert!(rows.windows(expected.len()).any(|window| window == expected), "{}", rows.join("\n"));
 }
 
 fn settings(branch: &str) -> WebhookSettings {
-    let (repo, branch) = ("myorg/infra".parse().unwrap(), branch.parse().unwrap());
+    let repo = "myorg/infra".parse().unwrap();
+    let branch = branch.parse().unwrap();
     WebhookSettings { repo, branch, path: None, credential: None, role: Role::Deployer }
 }
 
@@ -43,7 +43,7 @@ pub fn webhook() -> WebhookRow {
         settings: settings("main"),
         kind: WebhookKind::Infra,
         target: "shop".to_owned(),
-        last: Some(at(90)),
+        last: Some(seconds_ago(90)),
         outcome: "deployed 2 services".to_owned(),
         failed: false,
     }
@@ -56,7 +56,7 @@ fn with_webhook(webhook: WebhookRow) -> Model {
     model
 }
 
-fn of_infra(action: WebhookAction) -> [Intent; 1] {
+fn infra_intent(action: WebhookAction) -> [Intent; 1] {
     [Intent::Webhook("infra".to_owned(), action)]
 }
 
@@ -64,55 +64,64 @@ fn of_infra(action: WebhookAction) -> [Intent; 1] {
 fn a_webhook_form_keeps_its_input_until_the_server_accepts_it() {
     let mut model = with_webhook(webhook());
     assert_eq!(press(&mut model, "a<enter>"), []);
-    shows(&mut model, &["enter a repository, such as myorg/infra"]);
+    assert_shows(&mut model, &["enter a repository, such as myorg/infra"]);
+
     // The focus moves to the missing service.
     assert_eq!(press(&mut model, "myorg/infra<enter>"), []);
-    let add = || [Intent::Webhook("api".to_owned(), WebhookAction::AddService(Box::new(settings("main"))))];
-    assert_eq!(press(&mut model, "api<enter>"), add());
+    let add = [Intent::Webhook("api".to_owned(), WebhookAction::AddService(Box::new(settings("main"))))];
+    assert_eq!(press(&mut model, "api<enter>"), add);
     assert_eq!(press(&mut model, "<enter>"), [], "it is sent only once");
+
     model.learn(ModelUpdate::Saved(Err("webhook shop/api already exists".to_owned())));
-    shows(&mut model, &["Branch main", "A push redeploys a service", "Service api", "Role deployer"]);
-    shows(&mut model, &["webhook shop/api already exists"]);
-    assert_eq!(press(&mut model, "<enter>"), add());
+    assert_shows(&mut model, &["Branch main", "A push redeploys a service", "Service api", "Role deployer"]);
+    assert_shows(&mut model, &["webhook shop/api already exists"]);
+    assert_eq!(press(&mut model, "<enter>"), add);
+
     model.learn(ModelUpdate::Saved(Ok(())));
     model.learn(ModelUpdate::Report(Report { title: "Created".to_owned(), lines: vec!["s3cret".to_owned()] }));
-    shows(&mut model, &["Created", "s3cret"]);
+    assert_shows(&mut model, &["Created", "s3cret"]);
     assert_eq!(press(&mut model, "<esc>"), [Intent::Load(Load::Webhooks)]);
-    shows(&mut model, &["Webhooks 1"]);
+    assert_shows(&mut model, &["Webhooks 1"]);
 }
 
 #[test]
 fn an_infra_webhook_has_a_directory_and_a_credential() {
     let mut model = with_webhook(webhook());
     assert_eq!(press(&mut model, "amyorg/infra<tab><tab> <tab><tab>prod<tab>not a name<enter>"), []);
-    let (path, credential) = (Some("prod".to_owned()), Some("GIT_TOKEN".parse().unwrap()));
+    let path = Some("prod".to_owned());
+    let credential = Some("GIT_TOKEN".parse().unwrap());
     let expected = WebhookSettings { path, credential, role: Role::Admin, ..settings("main") };
-    assert_eq!(press(&mut model, "<^u>GIT_TOKEN<tab> <enter>"), of_infra(WebhookAction::AddInfra(Box::new(expected))));
+    assert_eq!(
+        press(&mut model, "<^u>GIT_TOKEN<tab> <enter>"),
+        infra_intent(WebhookAction::AddInfra(Box::new(expected)))
+    );
 }
 
 #[test]
 fn a_webhook_is_edited_tested_triggered_and_removed() {
     let mut model = with_webhook(webhook());
     let edited = WebhookAction::Edit(Box::new(settings("release")));
-    assert_eq!(press(&mut model, "e<tab><^u>release<enter>"), of_infra(edited));
+    assert_eq!(press(&mut model, "e<tab><^u>release<enter>"), infra_intent(edited));
+
     model.learn(ModelUpdate::Saved(Ok(())));
-    assert_eq!(press(&mut model, "t"), of_infra(WebhookAction::Test));
+    assert_eq!(press(&mut model, "t"), infra_intent(WebhookAction::Test));
     assert_eq!(press(&mut model, "Tn<^d>n"), []);
-    assert_eq!(press(&mut model, "Ty"), of_infra(WebhookAction::Deploy));
-    assert_eq!(press(&mut model, "<^d>y"), of_infra(WebhookAction::Remove));
+    assert_eq!(press(&mut model, "Ty"), infra_intent(WebhookAction::Deploy));
+    assert_eq!(press(&mut model, "<^d>y"), infra_intent(WebhookAction::Remove));
 
     let mut polled = with_webhook(WebhookRow { name: "gitops".to_owned(), url: None, ..webhook() });
     for keys in ["e", "<^d>"] {
         press(&mut polled, keys);
-        shows(&mut polled, &["gitops is polled; change `[gitops]` in cluster.toml instead"]);
+        assert_shows(&mut polled, &["gitops is polled; change `[gitops]` in cluster.toml instead"]);
     }
 }
 
 #[test]
-fn deliveries_are_those_of_one_webhook_with_the_newest_first() {
+fn the_deliveries_of_one_webhook_are_listed_newest_first() {
     let mut model = with_webhook(webhook());
-    let load = || [Intent::Load(Load::Deliveries("infra".to_owned()))];
-    assert_eq!(press(&mut model, "<enter>"), load());
+    let load = [Intent::Load(Load::Deliveries("infra".to_owned()))];
+    assert_eq!(press(&mut model, "<enter>"), load);
+
     let actor = Actor::Push { webhook: "infra".to_owned(), commit: "0123456789".to_owned(), author: "Anna".to_owned() };
     let events = vec![
         Event { actor, ..event(1, EventKind::Pushed, None, "infra: deployed 2 services") },
@@ -122,15 +131,15 @@ fn deliveries_are_those_of_one_webhook_with_the_newest_first() {
     ];
     model.learn(ModelUpdate::Deliveries("infra".to_owned(), events));
     model.learn(ModelUpdate::Deliveries("other".to_owned(), Vec::new()));
-    shows(&mut model, &["1m failed: the host is unreachable", "1m 0123456 Anna deployed 2 services", ""]);
-    assert_eq!(model.learn(ModelUpdate::Events(vec![event(5, EventKind::Pushed, None, "infra: done")])), load());
+    assert_shows(&mut model, &["1m failed: the host is unreachable", "1m 0123456 Anna deployed 2 services", ""]);
+    assert_eq!(model.learn(ModelUpdate::Events(vec![event(5, EventKind::Pushed, None, "infra: done")])), load);
 }
 
 fn with_backups() -> Model {
     let mut model = model(Role::Deployer);
     assert_eq!(press(&mut model, ":backups<enter>"), [Intent::Load(Load::Backups)]);
     let mut failed = backups("shop/queue", "n1", "shop/worker", 1);
-    failed.backup.record.failure = Some(BackupFailure { at: at(5), why: "the disk is full".to_owned() });
+    failed.backup.record.failure = Some(BackupFailure { at: seconds_ago(5), why: "the disk is full".to_owned() });
     let volumes = vec![backups("blog/pages", "n2", "blog/front", 0), backups("shop/data", "n1", "shop/api", 3), failed];
     model.learn(ModelUpdate::Backups(listing(volumes)));
     model
@@ -139,7 +148,7 @@ fn with_backups() -> Model {
 #[test]
 fn backups_are_listed_by_node_and_volume() {
     let mut model = with_backups();
-    shows(
+    assert_shows(
         &mut model,
         &[
             "Backups /mnt/backups",
@@ -152,30 +161,35 @@ fn backups_are_listed_by_node_and_volume() {
             "cluster state never 0 never backed up",
         ],
     );
+
     let findings = vec![finding(BACKUP_OVERDUE, "the last backup is overdue")];
     model.learn(ModelUpdate::Health(Some(Health { findings, checks: Vec::new() })));
     model
         .learn(ModelUpdate::Backups(BackupListing { errors: vec!["n3: timed out".to_owned()], ..listing(Vec::new()) }));
-    shows(&mut model, &["the repository cannot be read: n3: timed out", "the last backup is overdue"]);
+    assert_shows(&mut model, &["the repository cannot be read: n3: timed out", "the last backup is overdue"]);
+
     model.learn(ModelUpdate::Backups(BackupListing::default()));
-    shows(&mut model, &["Backups are not configured. Add `[backup]` to cluster.toml."]);
+    assert_shows(&mut model, &["Backups are not configured. Add `[backup]` to cluster.toml."]);
 }
 
 #[test]
 fn a_restore_names_its_backup_and_needs_a_confirmation() {
     let mut model = with_backups();
     assert_eq!(press(&mut model, "R"), []);
-    shows(&mut model, &["select a volume that a service uses"]);
+    assert_shows(&mut model, &["select a volume that a service uses"]);
+
     press(&mut model, "j<enter>jR");
     let question =
         "Stop shop/api and replace the data in all its volumes with backup 00000002 from 2026-01-31 12:02:11?";
-    shows(&mut model, &[&format!("{question} y/n")]);
+    assert_shows(&mut model, &[&format!("{question} y/n")]);
     assert_eq!(press(&mut model, "<enter>"), []);
+
     let restore = BackupAction::Restore(name("shop/api"), Some("00000002ffff".to_owned()));
     assert_eq!(press(&mut model, "Ry"), [Intent::Backup(restore)]);
+
     // Ctrl-D does not offer to remove the volume's service.
     press(&mut model, "<^d>");
-    shows(&mut model, &["`[backup] keep` determines which backups are deleted"]);
+    assert_shows(&mut model, &["`[backup] keep` determines which backups are deleted"]);
 }
 
 #[test]
@@ -183,6 +197,7 @@ fn a_backup_shows_its_progress_and_keeps_its_first_error() {
     let mut model = model(Role::Deployer);
     let started = [Intent::Backup(BackupAction::Create(None)), Intent::Load(Load::Backups)];
     assert_eq!(press(&mut model, ":backup<enter>y"), started);
+
     model.learn(ModelUpdate::Step(OperationStep::Failed("shop/queue: the disk is full".to_owned())));
     for done in [10 << 20, 20 << 20] {
         model.learn(ModelUpdate::Step(OperationStep::Progress {
@@ -191,8 +206,9 @@ fn a_backup_shows_its_progress_and_keeps_its_first_error() {
             total: 40 << 20,
         }));
     }
+
     model.tick(NOW + Duration::from_secs(3));
-    shows(
+    assert_shows(
         &mut model,
         &[
             "Backup of all volumes is running (3s)",
@@ -200,14 +216,16 @@ fn a_backup_shows_its_progress_and_keeps_its_first_error() {
             "shop/data ■■■■■■■■■■·········· 20Mi of 40Mi",
         ],
     );
+
     press(&mut model, "B");
-    shows(&mut model, &["Backup of all volumes is still running"]);
+    assert_shows(&mut model, &["Backup of all volumes is still running"]);
     for number in 0..100 {
         model.learn(ModelUpdate::Step(OperationStep::Done(format!("volume {number}"))));
     }
+
     press(&mut model, ":nodes<enter>");
     assert_eq!(model.learn(ModelUpdate::OperationEnded(None)), []);
-    shows(&mut model, &["Backup of all volumes failed with 1 error: shop/queue: the disk is full"]);
+    assert_shows(&mut model, &["Backup of all volumes failed with 1 error: shop/queue: the disk is full"]);
 }
 
 #[test]
@@ -216,27 +234,31 @@ fn an_interrupted_restore_is_not_reported_as_finished() {
     assert_eq!(press(&mut model, "jRy"), [Intent::Backup(BackupAction::Restore(name("shop/api"), None))]);
     let ended = ModelUpdate::OperationEnded(Some("the connection was lost".to_owned()));
     assert_eq!(model.learn(ended), [Intent::Load(Load::Backups)]);
-    shows(&mut model, &["Restore of shop/api has an unknown result: the connection was lost"]);
+    assert_shows(&mut model, &["Restore of shop/api has an unknown result: the connection was lost"]);
 }
 
 #[test]
-fn a_failing_backup_is_on_the_main_screen_with_its_evidence_one_view_away() {
+fn a_failing_backup_is_on_the_main_screen_and_its_evidence_is_in_the_findings() {
     let mut model = model(Role::Viewer);
     let findings = vec![finding(BACKUP_FAILED, "backups of shop/data fail")];
     model.learn(ModelUpdate::Health(Some(Health { findings, checks: Vec::new() })));
-    shows(&mut model, &["warning backups of shop/data fail", "Services 4"]);
+    assert_shows(&mut model, &["warning backups of shop/data fail", "Services 4"]);
     press(&mut model, ":findings<enter><enter>");
-    shows(&mut model, &["why backups of shop/data fail", "seen no space left on device", "fix orca backup create"]);
+    assert_shows(
+        &mut model,
+        &["why backups of shop/data fail", "seen no space left on device", "fix orca backup create"],
+    );
 }
 
 #[test]
 fn a_job_is_run_and_stopped() {
     let mut model = model(Role::Deployer);
     assert_eq!(press(&mut model, ":jobs<enter>"), [Intent::Load(Load::Jobs)]);
-    let mut released = job("shop/api", Some(0));
-    released.job = false;
-    model.learn(ModelUpdate::Jobs(vec![released, job("shop/export", Some(3)), job("shop/report", None)]));
-    shows(
+    let mut not_a_job = job("shop/api", Some(0));
+    not_a_job.job = false;
+    model.learn(ModelUpdate::Jobs(vec![not_a_job, job("shop/export", Some(3)), job("shop/report", None)]));
+
+    assert_shows(
         &mut model,
         &[
             "JOB SCHEDULE NEXT LAST RUN",
@@ -244,10 +266,12 @@ fn a_job_is_run_and_stopped() {
             "shop/report 0 3 * * * 2h running on n2 for 1m 30s",
         ],
     );
+
     assert_eq!(press(&mut model, "xy"), [Intent::Change(name("shop/export"), Change::Run)]);
     press(&mut model, "X");
-    shows(&mut model, &["shop/export is not running"]);
+    assert_shows(&mut model, &["shop/export is not running"]);
     assert_eq!(press(&mut model, "jXy"), [Intent::Change(name("shop/report"), Change::StopAttempt(7))]);
+
     let logs = LogSelector { service: name("shop/report"), replica: Some(ReplicaId(70)), past: false };
     assert_eq!(press(&mut model, "l"), [Intent::Read(logs)]);
     press(&mut model, "<esc><enter>");
@@ -255,37 +279,43 @@ fn a_job_is_run_and_stopped() {
 }
 
 #[test]
-fn a_volume_leads_to_its_backups() {
+fn opening_a_volume_shows_its_backups() {
     let mut model = model(Role::Deployer);
     assert_eq!(press(&mut model, ":volumes<enter>"), [Intent::Load(Load::Volumes)]);
     model.learn(ModelUpdate::Volumes(vec![volume("shop/data", "n1", "shop/api")]));
-    shows(&mut model, &["shop/data n1 ready 1d api"]);
-    shows(&mut model, &["Docker volume orca-shop.data on n1"]);
+    assert_shows(&mut model, &["shop/data n1 ready 1d api"]);
+    assert_shows(&mut model, &["Docker volume orca-shop.data on n1"]);
     assert_eq!(press(&mut model, "<enter>"), [Intent::Load(Load::Backups)]);
     model.learn(ModelUpdate::Backups(listing(vec![backups("shop/data", "n1", "shop/api", 1)])));
-    shows(&mut model, &["00000001 1h 40Mi copied at a single point in time"]);
+    assert_shows(&mut model, &["00000001 1h 40Mi copied at a single point in time"]);
     assert_eq!(press(&mut model, "vy"), [Intent::Backup(BackupAction::Drill(Some(name("shop/api"))))]);
+}
+
+fn node_change(node: &str, availability: Availability) -> [Intent; 1] {
+    [Intent::Node(NodeChange { node: node.to_owned(), availability })]
 }
 
 #[test]
 fn a_drain_warns_about_services_that_volumes_keep_on_the_node() {
     let mut model = model(Role::Admin);
-    let change = |node: &str, availability| [Intent::Node(NodeChange { node: node.to_owned(), availability })];
+
     assert_eq!(press(&mut model, ":drain n9<enter>"), []);
-    shows(&mut model, &["there is no node `n9`"]);
-    assert_eq!(press(&mut model, ":undrain n<tab><enter>y"), change("n1", Availability::Serve));
+    assert_shows(&mut model, &["there is no node `n9`"]);
+    assert_eq!(press(&mut model, ":undrain n<tab><enter>y"), node_change("n1", Availability::Serve));
+
     let mut nodes = shop().nodes;
     nodes[1].keeps = vec![name("shop/api")];
     model.learn(ModelUpdate::Nodes(nodes.clone()));
     assert_eq!(press(&mut model, ":nodes<enter>jD"), []);
-    shows(
+    assert_shows(
         &mut model,
         &["Drain n2 (4 replicas)? Volumes keep 1 service on it until `orca drain n2 --move-volumes`. y/n"],
     );
-    assert_eq!(press(&mut model, "y"), change("n2", Availability::Drain));
+    assert_eq!(press(&mut model, "y"), node_change("n2", Availability::Drain));
+
     nodes[1].duty = Availability::Drain;
     model.learn(ModelUpdate::Nodes(nodes));
-    shows(&mut model, &["why volumes keep these services on it: shop/api", "fix orca drain n2 --move-volumes"]);
+    assert_shows(&mut model, &["why volumes keep these services on it: shop/api", "fix orca drain n2 --move-volumes"]);
 }
 
 #[test]
@@ -294,28 +324,38 @@ fn charts_share_one_hour_and_are_refreshed_with_each_sample() {
     let subject = MetricSubject::Service(name("shop/api"));
     let load = Intent::Load(Load::Metrics(subject.clone()));
     assert_eq!(press(&mut model, "jc"), std::slice::from_ref(&load));
+
     model.learn(ModelUpdate::Metrics(subject, history(180)));
-    // Responses for a view that was closed.
+    // Responses for a view that was closed are ignored.
     model.learn(ModelUpdate::Metrics(MetricSubject::Cluster, history(1)));
     model.learn(ModelUpdate::Refused(Load::Metrics(MetricSubject::Cluster), "denied".to_owned()));
+
     // Half an hour of samples fills half of the 118 columns.
-    let (full, zero) = ("█".repeat(59), "_".repeat(59));
-    shows(&mut model, &["Last hour of shop/api", "Requests 180/s max 180/s"]);
-    shows(&mut model, &["Errors 0.0/s max 0.0/s", "", &zero, "Latency p99 41 ms max 41 ms", &full, &full]);
-    shows(&mut model, &["CPU 0.36 max 0.36", &full, &full, "Memory 144Mi max 144Mi"]);
+    let full = "█".repeat(59);
+    let zero = "_".repeat(59);
+    assert_shows(&mut model, &["Last hour of shop/api", "Requests 180/s max 180/s"]);
+    assert_shows(&mut model, &["Errors 0.0/s max 0.0/s", "", &zero, "Latency p99 41 ms max 41 ms", &full, &full]);
+    assert_shows(&mut model, &["CPU 0.36 max 0.36", &full, &full, "Memory 144Mi max 144Mi"]);
+
     let axis = format!("{}▲{}", "─".repeat(58), "─".repeat(59));
-    shows(&mut model, &[&axis, "-1h -30m now", "▲ shop/api v5, 30m ago: image"]);
+    assert_shows(&mut model, &[&axis, "-1h -30m now", "▲ shop/api v5, 30m ago: image"]);
 
     let refresh_after = |seconds| {
         model.tick(NOW + Duration::from_secs(seconds));
         model.refresh()
     };
     assert_eq!([9, 10, 11].map(refresh_after), [None, Some(load), None]);
+
     let node = Intent::Load(Load::Metrics(MetricSubject::Node("n1".to_owned())));
     assert_eq!(press(&mut model, ":nodes<enter>c"), [node]);
     assert_eq!(press(&mut model, ":charts<enter>"), [Intent::Load(Load::Metrics(MetricSubject::Cluster))]);
+
     model.learn(ModelUpdate::Refused(Load::Metrics(MetricSubject::Cluster), "denied".to_owned()));
-    shows(&mut model, &["Last hour of the cluster", "denied"]);
+    assert_shows(&mut model, &["Last hour of the cluster", "denied"]);
+}
+
+fn context_row(name: &str) -> ContextRow {
+    ContextRow { name: name.to_owned(), addresses: vec!["10.0.0.1:6880".to_owned()], is_active: name == "staging" }
 }
 
 #[test]
@@ -324,16 +364,13 @@ fn no_key_reaches_the_old_cluster_during_a_context_switch() {
     model.set_context("staging");
     assert!(rows(&mut model)[0].starts_with("main (staging) 3 nodes"));
     assert_eq!(press(&mut model, ":context prod<enter>ry<^d>y"), [Intent::SwitchContext("prod".to_owned())]);
+
     model.learn(ModelUpdate::SwitchFailed("there is no context `prod`".to_owned()));
-    shows(&mut model, &["there is no context `prod`"]);
+    assert_shows(&mut model, &["there is no context `prod`"]);
     assert_eq!(press(&mut model, ":ctx<enter>"), [Intent::Load(Load::Contexts)]);
-    let row = |name: &str| ContextRow {
-        name: name.to_owned(),
-        addresses: vec!["10.0.0.1:6880".to_owned()],
-        is_active: name == "staging",
-    };
-    model.learn(ModelUpdate::Contexts(vec![row("production"), row("staging")]));
-    shows(&mut model, &["production 10.0.0.1:6880", "● staging 10.0.0.1:6880"]);
+
+    model.learn(ModelUpdate::Contexts(vec![context_row("production"), context_row("staging")]));
+    assert_shows(&mut model, &["production 10.0.0.1:6880", "● staging 10.0.0.1:6880"]);
     assert_eq!(press(&mut model, "<enter>"), [Intent::SwitchContext("production".to_owned())]);
 }
 
@@ -354,7 +391,7 @@ fn no_terminal_is_too_small_for_these_views() {
         press(&mut model, keys);
         model.learn(ModelUpdate::Metrics(MetricSubject::Cluster, history(400)));
         for (width, height) in [1, 2, 13, 14, 61].into_iter().flat_map(|w| [1, 2, 3, 4, 8, 16, 24].map(|h| (w, h))) {
-            assert_eq!(picture(&mut model, width, height).lines().count(), usize::from(height));
+            assert_eq!(render(&mut model, width, height).lines().count(), usize::from(height));
         }
     }
 }

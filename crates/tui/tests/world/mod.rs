@@ -1,6 +1,6 @@
 //! Sample clusters for tests and benchmarks: a small one with a failing service, and one of the maximum size.
 
-#![allow(dead_code, reason = "not all that look at this world need everything of it")]
+#![allow(dead_code, reason = "the tests and the benchmark each use only some of these fixtures")]
 
 pub mod resources;
 
@@ -23,13 +23,13 @@ use orca_model::time::Timestamp;
 pub const NOW: Timestamp = Timestamp(1_769_868_131_000);
 
 /// The time `seconds` ago.
-pub fn at(seconds: u64) -> Timestamp {
+pub fn seconds_ago(seconds: u64) -> Timestamp {
     Timestamp(NOW.0 - 1000 * seconds)
 }
 
 /// Uses UTC, the only time zone that every machine has.
-pub fn date(at: Timestamp) -> String {
-    let seconds = at.0 / 1000 % 86_400;
+pub fn date(time: Timestamp) -> String {
+    let seconds = time.0 / 1000 % 86_400;
     format!("2026-01-31 {:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
 }
 
@@ -41,8 +41,8 @@ pub fn replica(id: u64, node: u64, revision: u64, phase: Phase) -> ReplicaStatus
         revision: Revision(revision),
         phase,
         leaving: false,
-        since: at(700),
-        placed: at(702),
+        since: seconds_ago(700),
+        placed: seconds_ago(702),
         address: Some("172.18.0.4:8080".parse().unwrap()),
         restarts: 0,
         failures: 0,
@@ -89,7 +89,7 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
 }
 
 pub fn window(requests: u64, errors: u64) -> Window {
-    Window { from: at(60), to: NOW, requests, errors, p99_us: Some(41_000), ..Window::default() }
+    Window { from: seconds_ago(60), to: NOW, requests, errors, p99_us: Some(41_000), ..Window::default() }
 }
 
 fn node(id: u64, condition: NodeCondition) -> NodeStatus {
@@ -105,7 +105,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         condition,
         restarting: false,
         cut_off: false,
-        last_heard: Some(at(if condition == NodeCondition::Alive { 0 } else { 12 })),
+        last_heard: Some(seconds_ago(if condition == NodeCondition::Alive { 0 } else { 12 })),
         replicas: 4,
         keeps: Vec::new(),
         assigned_gpus: BTreeMap::new(),
@@ -145,12 +145,13 @@ pub fn shop() -> Box<Status> {
         (1..=3).map(|id| replica(id, id, 5, Phase::Ready)).collect(),
     );
     api.recent = window(744, 2);
+
     api.last_receipt = Some(Receipt {
         revision: Revision(5),
         from: Some(Revision(4)),
         outcome: Outcome::Done,
-        started: Timestamp(at(600).0 - 11_600),
-        ended: at(600),
+        started: Timestamp(seconds_ago(600).0 - 11_600),
+        ended: seconds_ago(600),
         replaced: 3,
         before: window(700, 0),
         during: window(48_211, 0),
@@ -160,20 +161,23 @@ pub fn shop() -> Box<Status> {
         was_ready: false,
         tally: TrafficBaseline::default(),
     });
+
     let mut crashing = replica(9, 1, 2, Phase::BackOff);
     crashing.restarts = 4;
     crashing.failures = 4;
     crashing.usage = ReplicaUsage::default();
     crashing.address = None;
-    crashing.since = at(12);
+    crashing.since = seconds_ago(12);
+
     crashing.last_exit = Some(Exit {
-        at: at(12),
+        at: seconds_ago(12),
         code: 1,
         out_of_memory: false,
         after_ms: 300,
         last_lines: vec!["no DATABASE_URL".to_owned()],
         ending: ExitReason::Own,
     });
+
     let mut worker = service("shop/worker", "myorg/worker:2", 2, vec![crashing]);
     worker.state = ServiceState::CrashLooping;
     worker.why = Some(Diagnosis {
@@ -183,43 +187,51 @@ pub fn shop() -> Box<Status> {
         fix: Some("read its last lines for the reason; more with `orca logs shop/worker`".to_owned()),
         replica: Some(ReplicaId(9)),
     });
+
     let mut old = replica(4, 2, 1, Phase::Ready);
     old.leaving = true;
     let starting = replica(6, 3, 2, Phase::Starting);
     let mut web = service("shop/web", "./web.wasm", 2, vec![old, replica(5, 1, 2, Phase::Ready), starting]);
     web.state = ServiceState::Updating;
     web.wanted = 2;
+
     web.rollout = Some(RolloutStatus {
         to: Revision(2),
         from: Some(Revision(1)),
-        started: at(4),
+        started: seconds_ago(4),
         back: false,
         because: None,
         ready_timeout_secs: 120,
     });
+
     let nodes = vec![node(1, NodeCondition::Alive), node(2, NodeCondition::Suspect), node(3, NodeCondition::Alive)];
     let blog = service("blog/front", "ghcr.io/org/blog@sha256:0123456789abcdef0123", 1, Vec::new());
     status(nodes, vec![blog, api, web, worker])
 }
 
-/// `services` services with `replicas` replicas each, on 20 nodes.
-pub fn large(services: u64, replicas: u64) -> Box<Status> {
-    let one = |at: u64| {
-        let own = (0..replicas).map(|of| replica(at * replicas + of, of % 20 + 1, 3, Phase::Ready)).collect();
-        let mut one = service(&format!("project-{}/service-{at:03}", at % 25), "ghcr.io/org/service:1.4.2", 3, own);
-        one.recent = window(at * 7 % 1_000, at % 3);
-        one
-    };
-    let mut all: Vec<ServiceStatus> = (0..services).map(one).collect();
-    all.sort_by(|one, other| one.name.cmp(&other.name));
-    status((1..=20).map(|id| node(id, NodeCondition::Alive)).collect(), all)
+/// A cluster of 20 nodes with this many services, and this many replicas of each.
+pub fn large(service_count: u64, replica_count: u64) -> Box<Status> {
+    let mut services: Vec<ServiceStatus> =
+        (0..service_count).map(|index| numbered_service(index, replica_count)).collect();
+    services.sort_by(|left, right| left.name.cmp(&right.name));
+    status((1..=20).map(|id| node(id, NodeCondition::Alive)).collect(), services)
+}
+
+fn numbered_service(index: u64, replica_count: u64) -> ServiceStatus {
+    let replicas = (0..replica_count)
+        .map(|number| replica(index * replica_count + number, number % 20 + 1, 3, Phase::Ready))
+        .collect();
+    let name = format!("project-{}/service-{index:03}", index % 25);
+    let mut service = service(&name, "ghcr.io/org/service:1.4.2", 3, replicas);
+    service.recent = window(index * 7 % 1_000, index % 3);
+    service
 }
 
 pub fn event(index: u64, kind: EventKind, service: Option<&str>, text: &str) -> Event {
     let alice = Actor::Token { id: "abcd2345".to_owned(), name: "alice".to_owned() };
     Event {
         index: (index, 0),
-        at: at(100 - index),
+        at: seconds_ago(100 - index),
         actor: if kind == EventKind::Deployed { alice } else { Actor::Orca },
         source: None,
         kind,

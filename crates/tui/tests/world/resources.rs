@@ -13,7 +13,7 @@ use orca_model::status::volume::{ListedVolume, StoredAt};
 use orca_model::volume::{Location, VolumeKind, VolumeStatus};
 use orca_tui::BackupListing;
 
-use super::{NOW, at};
+use super::{NOW, seconds_ago};
 
 /// A job whose attempt 7 exited with this code a minute ago, or is still running.
 pub fn job(name: &str, code: Option<i64>) -> ServiceAttempts {
@@ -22,14 +22,15 @@ pub fn job(name: &str, code: Option<i64>) -> ServiceAttempts {
         purpose: AttemptPurpose::Job { due: None },
         revision: Revision(1),
         tries: 1,
-        asked: at(90),
+        asked: seconds_ago(90),
         attached: false,
         omitted_volumes: Vec::new(),
         replica: Some(ReplicaId(70)),
         node: code.is_none().then(|| "n2".to_owned()),
-        ended: code.map(|_| at(60)),
+        ended: code.map(|_| seconds_ago(60)),
         result: code.map(|code| AttemptResult::Exited { code, out_of_memory: false, last_lines: Vec::new() }),
     };
+
     ServiceAttempts {
         service: name.parse().unwrap(),
         job: true,
@@ -50,31 +51,34 @@ pub fn volume(name: &str, node: &str, service: &str) -> ListedVolume {
         status: VolumeStatus::Ready,
         generation: 1,
         services: BTreeSet::from([service.parse().unwrap()]),
-        created: at(86_400),
+        created: seconds_ago(86_400),
         retained: Vec::new(),
     }
 }
 
 /// A volume with hourly backups. The ID of the newest is `00000001…`.
 pub fn backups(name: &str, node: &str, service: &str, count: u64) -> VolumeBackups {
-    let snapshot = |number: u64| Snapshot {
-        id: format!("{number:08x}ffff"),
-        volume: name.parse().unwrap(),
-        at: at(number * 3_600),
-        bytes: 40 << 20,
-        added: 1 << 20,
-        resized: Vec::new(),
-        copied: CopyConsistency::Frozen,
-        why: None,
-        origin: None,
-    };
-    let snapshots: Vec<Snapshot> = (1..=count).map(snapshot).collect();
+    let snapshots: Vec<Snapshot> = (1..=count).map(|hours_ago| snapshot(name, hours_ago)).collect();
     let record = Record { last: snapshots.first().cloned(), ..Record::default() };
     VolumeBackups {
         backup: VolumeBackup { volume: name.parse().unwrap(), prepared: false, skipped: None, record },
         services: vec![service.parse().unwrap()],
         node: Some(node.to_owned()),
         snapshots,
+    }
+}
+
+fn snapshot(volume: &str, hours_ago: u64) -> Snapshot {
+    Snapshot {
+        id: format!("{hours_ago:08x}ffff"),
+        volume: volume.parse().unwrap(),
+        at: seconds_ago(hours_ago * 3_600),
+        bytes: 40 << 20,
+        added: 1 << 20,
+        resized: Vec::new(),
+        copied: CopyConsistency::Frozen,
+        why: None,
+        origin: None,
     }
 }
 
@@ -98,18 +102,26 @@ pub fn finding(code: &str, cause: &str) -> HealthFinding {
 
 /// The request rate rises by one with each sample. A deploy happened half an hour ago.
 pub fn history(samples: u16) -> Box<MetricHistory> {
-    let sample = |number: u16| MetricSample {
-        requests: number.into(),
+    let service = "shop/api".parse().unwrap();
+    let deploy = DeployMarker {
+        at: seconds_ago(1_800),
+        service,
+        revision: Revision(5),
+        note: "image".to_owned(),
+        outcome: None,
+    };
+    let samples = (1..=samples).map(|number| Some(sample(number))).collect();
+    Box::new(MetricHistory { end: NOW, step_secs: 10, samples, deploys: vec![deploy] })
+}
+
+fn sample(request_rate: u16) -> MetricSample {
+    MetricSample {
+        requests: request_rate.into(),
         errors: 0.0,
         p50_us: Some(900),
         p99_us: Some(41_000),
         cpu_millis: 360,
         memory_bytes: 144 << 20,
         ready: 3,
-    };
-    let service = "shop/api".parse().unwrap();
-    let deploy =
-        DeployMarker { at: at(1_800), service, revision: Revision(5), note: "image".to_owned(), outcome: None };
-    let samples = (1..=samples).map(|number| Some(sample(number))).collect();
-    Box::new(MetricHistory { end: NOW, step_secs: 10, samples, deploys: vec![deploy] })
+    }
 }
