@@ -17,7 +17,7 @@ use crate::endpoint::{DialError, Endpoint, ExpectedPeer};
 use crate::stream::{Stream, StreamError};
 
 /// Delay before the next address is tried in parallel (RFC 8305 recommends 250 ms).
-const HEAD_START: Duration = Duration::from_millis(250);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Backoff between rounds in which no address responded. It doubles from the minimum to the maximum.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -36,88 +36,97 @@ pub enum ClientError {
     Request(#[from] StreamError),
 }
 
+/// A connection to one of several servers, which is re-established on demand.
 #[derive(Debug)]
 pub struct Client {
     endpoint: Endpoint,
     plane: Plane,
-    /// In the order in which to try them.
+    /// The servers, in the order in which they are tried.
     addresses: Mutex<Vec<SocketAddr>>,
     /// The connection in use, and the address that it was dialled at.
     current: Mutex<Option<(SocketAddr, Connection)>>,
     /// Servers that responded but could not serve the request. They are skipped while others remain.
-    passed_over: Mutex<Vec<SocketAddr>>,
-    /// One search at a time: the others wait for its result.
-    searching: tokio::sync::Mutex<()>,
+    skipped: Mutex<Vec<SocketAddr>>,
+    /// Only one caller searches for a server at a time. The others wait for its result.
+    search_lock: tokio::sync::Mutex<()>,
 }
 
 impl Client {
     pub fn new(endpoint: Endpoint, plane: Plane, addresses: Vec<SocketAddr>) -> Client {
-        let (current, passed_over, searching) = Default::default();
-        Client { endpoint, plane, addresses: Mutex::new(addresses), current, passed_over, searching }
+        Client {
+            endpoint,
+            plane,
+            addresses: Mutex::new(addresses),
+            current: Mutex::default(),
+            skipped: Mutex::default(),
+            search_lock: tokio::sync::Mutex::default(),
+        }
     }
 
     /// The connection in use, or a new one to the first address that responds.
-    pub async fn connection(&self, deadline: Duration) -> Result<Connection, ClientError> {
-        if let Some(connection) = self.open_connection() {
+    pub async fn connection(&self, timeout: Duration) -> Result<Connection, ClientError> {
+        if let Some(connection) = self.current_connection() {
             return Ok(connection);
         }
-        let until = Instant::now() + deadline;
+
+        let deadline = Instant::now() + timeout;
         let search = async {
-            let _alone = self.searching.lock().await;
-            match self.open_connection() {
+            let _search_guard = self.search_lock.lock().await;
+            match self.current_connection() {
                 Some(found_meanwhile) => Ok(found_meanwhile),
-                None => self.search(until).await,
+                None => self.search(deadline).await,
             }
         };
-        timeout_at(until, search).await.unwrap_or(Err(ClientError::Deadline(deadline)))
+        timeout_at(deadline, search).await.unwrap_or(Err(ClientError::Deadline(timeout)))
     }
 
     /// Sends one request and returns its response. Never retried, because the first attempt may have been executed.
     pub async fn request<Request, Response>(
         &self,
         request: &Request,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Response, ClientError>
     where
         Request: Serialize,
         Response: DeserializeOwned,
     {
-        let until = Instant::now() + deadline;
-        let connection = self.connection(deadline).await?;
-        Ok(connection.request(request, until.saturating_duration_since(Instant::now())).await?)
+        let deadline = Instant::now() + timeout;
+        let connection = self.connection(timeout).await?;
+        Ok(connection.request(request, deadline.saturating_duration_since(Instant::now())).await?)
     }
 
-    /// Sends a request and returns its stream. The deadline applies only to finding a node.
-    pub async fn open<Request: Serialize>(&self, request: &Request, deadline: Duration) -> Result<Stream, ClientError> {
-        Ok(self.connection(deadline).await?.open(request).await?)
+    /// Sends a request and returns its stream. The timeout applies only to finding a node.
+    pub async fn open<Request: Serialize>(&self, request: &Request, timeout: Duration) -> Result<Stream, ClientError> {
+        Ok(self.connection(timeout).await?.open(request).await?)
     }
 
     /// Skips the current server, which responds but cannot serve the request. The next request goes to another one, if
     /// any responds. Returns whether any server has not been skipped yet.
     pub fn pass_over(&self) -> bool {
-        let mut passed_over = lock(&self.passed_over);
+        let mut skipped = lock(&self.skipped);
         if let Some((address, _)) = lock(&self.current).take() {
-            passed_over.push(address);
+            skipped.push(address);
         }
-        lock(&self.addresses).iter().any(|address| !passed_over.contains(address))
+        lock(&self.addresses).iter().any(|address| !skipped.contains(address))
     }
 
-    /// Prepares for a new leader: the next request tries every server except the one in use, and also `more`. Servers
-    /// that were passed over during the election may be the only ones left.
-    pub fn start_over(&self, more: &[SocketAddr]) {
+    /// Prepares for a new leader: the next request tries every server except the one in use, and also `new_addresses`.
+    /// Servers that were skipped during the election may be the only ones left.
+    pub fn start_over(&self, new_addresses: &[SocketAddr]) {
         {
             let mut addresses = lock(&self.addresses);
-            for address in more {
+            for address in new_addresses {
                 if !addresses.contains(address) {
                     addresses.push(*address);
                 }
             }
         }
-        lock(&self.passed_over).clear();
+
+        lock(&self.skipped).clear();
         self.pass_over();
     }
 
-    fn open_connection(&self) -> Option<Connection> {
+    fn current_connection(&self) -> Option<Connection> {
         lock(&self.current)
             .as_ref()
             .map(|(_, connection)| connection)
@@ -126,84 +135,90 @@ impl Client {
     }
 
     /// Retries until a server responds. A permanent error stops the search immediately.
-    async fn search(&self, until: Instant) -> Result<Connection, ClientError> {
+    async fn search(&self, deadline: Instant) -> Result<Connection, ClientError> {
         let mut pause = PAUSE_MIN;
         loop {
-            let error = match self.round().await {
+            let error = match self.dial_all().await {
                 Ok((address, connection)) => {
                     *lock(&self.current) = Some((address, connection.clone()));
                     return Ok(connection);
                 }
                 Err(error) => error,
             };
-            let lasting = match &error {
-                ClientError::Dial(error) => telling(error) == Telling::Lasting,
+            let is_permanent = match &error {
+                ClientError::Dial(error) => classify_failure(error) == DialFailure::Permanent,
                 ClientError::NoAddress | ClientError::Deadline(_) | ClientError::Request(_) => true,
             };
-            if lasting || Instant::now() + pause >= until {
+            if is_permanent || Instant::now() + pause >= deadline {
                 return Err(error);
             }
+
             sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
         }
     }
 
     /// Dials all addresses with staggered starts. The first connection wins.
-    async fn round(&self) -> Result<(SocketAddr, Connection), ClientError> {
+    async fn dial_all(&self) -> Result<(SocketAddr, Connection), ClientError> {
         let start = Instant::now();
         let mut dials = JoinSet::new();
         let mut addresses = lock(&self.addresses).clone();
         {
-            let passed_over = lock(&self.passed_over);
+            let skipped = lock(&self.skipped);
             // On a busy machine, an address that is merely tried later may still respond first.
-            if addresses.iter().any(|address| !passed_over.contains(address)) {
-                addresses.retain(|address| !passed_over.contains(address));
+            if addresses.iter().any(|address| !skipped.contains(address)) {
+                addresses.retain(|address| !skipped.contains(address));
             }
         }
-        for (place, address) in addresses.into_iter().enumerate() {
-            let (endpoint, plane) = (self.endpoint.clone(), self.plane);
-            let begin = start + HEAD_START * u32::try_from(place).unwrap_or(u32::MAX);
+
+        for (index, address) in addresses.into_iter().enumerate() {
+            let endpoint = self.endpoint.clone();
+            let plane = self.plane;
+            let dial_at = start + CONNECTION_ATTEMPT_DELAY * u32::try_from(index).unwrap_or(u32::MAX);
             dials.spawn(async move {
-                sleep_until(begin).await;
+                sleep_until(dial_at).await;
                 endpoint.dial(address, plane, ExpectedPeer::Control).await.map(|connection| (address, connection))
             });
         }
-        let mut most: Option<DialError> = None;
+
+        let mut best_error: Option<DialError> = None;
         while let Some(dialed) = dials.join_next().await {
             match dialed {
                 Ok(Ok(found)) => return Ok(found),
                 Ok(Err(error)) => {
                     debug!(error = chain(&error), "dial failed");
-                    if most.as_ref().is_none_or(|before| telling(before) < telling(&error)) {
-                        most = Some(error);
+                    if best_error.as_ref().is_none_or(|previous| classify_failure(previous) < classify_failure(&error))
+                    {
+                        best_error = Some(error);
                     }
                 }
-                Err(failed) => std::panic::resume_unwind(failed.into_panic()),
+                Err(join_error) => std::panic::resume_unwind(join_error.into_panic()),
             }
         }
-        Err(most.map_or(ClientError::NoAddress, ClientError::Dial))
+
+        Err(best_error.map_or(ClientError::NoAddress, ClientError::Dial))
     }
 }
 
-/// Classifies a dial failure by how well it predicts the next attempt.
+/// Classifies a dial failure by how well it predicts the next attempt. Later variants are more informative.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Telling {
-    /// The node may be down, or the network.
-    Nothing,
-    /// A server responded; soon it may be replaced or less busy.
-    Passing,
+enum DialFailure {
+    /// No server responded. The node or the network may be down.
+    Unknown,
+    /// A server responded, and may soon be replaced or less busy.
+    Transient,
     /// A retry has the same result.
-    Lasting,
+    Permanent,
 }
 
-fn telling(error: &DialError) -> Telling {
+fn classify_failure(error: &DialError) -> DialFailure {
     match error {
-        DialError::Silent { .. } | DialError::Unreachable { .. } => Telling::Nothing,
-        DialError::Busy { .. } | DialError::Stranger { .. } => Telling::Passing,
-        // Persists until an operator intervenes, so the caller should see the reason.
-        DialError::Unavailable { .. } => Telling::Lasting,
-        DialError::Refused { .. } | DialError::Incompatible { .. } => Telling::Lasting,
-        DialError::Token(_) | DialError::Local { .. } => Telling::Lasting,
+        DialError::Silent { .. } | DialError::Unreachable { .. } => DialFailure::Unknown,
+        DialError::Busy { .. } | DialError::Stranger { .. } => DialFailure::Transient,
+        // This state persists until an operator intervenes, so the caller should see the reason.
+        DialError::Unavailable { .. } => DialFailure::Permanent,
+        DialError::Refused { .. } | DialError::Incompatible { .. } => DialFailure::Permanent,
+        DialError::Token(_) | DialError::Local { .. } => DialFailure::Permanent,
     }
 }
 

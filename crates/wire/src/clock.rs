@@ -11,6 +11,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use orca_model::time::Timestamp;
 
+/// Readings of the wall clock and the monotonic clock at the same moment: the first use of the steady clock.
 struct Anchor {
     wall: Timestamp,
     at: Instant,
@@ -19,7 +20,7 @@ struct Anchor {
 static ANCHOR: OnceLock<Anchor> = OnceLock::new();
 
 /// Milliseconds that the steady clock was advanced by.
-static ADVANCED: AtomicU64 = AtomicU64::new(0);
+static ADVANCED_MILLIS: AtomicU64 = AtomicU64::new(0);
 
 /// The system time, for display, certificates, expiries and schedules. A time before 1970 reads as 1970.
 pub fn wall() -> Timestamp {
@@ -30,14 +31,14 @@ pub fn wall() -> Timestamp {
 /// The clock for deadlines.
 pub fn steady() -> Timestamp {
     let anchor = ANCHOR.get_or_init(|| Anchor { wall: wall(), at: Instant::now() });
-    Timestamp(anchor.wall.0 + ADVANCED.load(Ordering::Relaxed)) + anchor.at.elapsed()
+    Timestamp(anchor.wall.0 + ADVANCED_MILLIS.load(Ordering::Relaxed)) + anchor.at.elapsed()
 }
 
 /// Advances the steady clock to `to`, unless it is already later. Call it at start-up, before any deadline is set.
 pub fn advance(to: Timestamp) {
     // Concurrent calls, as in tests, may advance the clock slightly too far.
-    let missing = to.since(steady());
-    ADVANCED.fetch_add(u64::try_from(missing.as_millis()).unwrap_or(0), Ordering::Relaxed);
+    let lag = to.since(steady());
+    ADVANCED_MILLIS.fetch_add(u64::try_from(lag.as_millis()).unwrap_or(0), Ordering::Relaxed);
 }
 
 #[cfg(test)]
@@ -47,13 +48,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_steady_clock_never_goes_back_and_is_advanced_but_once() {
+    fn the_steady_clock_advances_but_never_moves_backwards() {
         let before = steady();
         let later = before + Duration::from_secs(3_600);
         advance(later);
         assert!(steady() >= later);
         let now = steady();
         advance(before);
-        assert!(steady() >= now && steady().since(now) < Duration::from_secs(1_800), "it is there already");
+        assert!(
+            steady() >= now && steady().since(now) < Duration::from_secs(1_800),
+            "an earlier time does not move the clock"
+        );
     }
 }

@@ -16,8 +16,8 @@ use tracing::{debug, error};
 use crate::Plane;
 use crate::cause::chain;
 use crate::identity::Peer;
-use crate::stream::{Account, Stream, StreamError};
-use crate::version::Agreed;
+use crate::stream::{SharedStreamState, Stream, StreamError};
+use crate::version::Negotiated;
 
 /// Close codes, which accompany the reason text.
 pub(crate) mod code {
@@ -31,22 +31,22 @@ pub(crate) mod code {
     /// Too many connections.
     pub const BUSY: VarInt = VarInt::from_u32(3);
     /// Packets from the peer no longer arrive.
-    pub const DEAF: VarInt = VarInt::from_u32(4);
+    pub const UNRESPONSIVE: VarInt = VarInt::from_u32(4);
     /// No client can be served at the moment.
     pub const UNAVAILABLE: VarInt = VarInt::from_u32(5);
 }
 
 /// Timeout for opening a stream, and then for receiving its request.
-const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Consecutive timeouts without any packet from the peer before the connection is closed. QUIC would probe at growing
 /// intervals, so a new connection recovers sooner after an outage.
-const DEAF_MAX: u32 = 2;
+const UNRESPONSIVE_MAX: u32 = 2;
 
 /// Statistics of the network path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Path {
-    /// Packets, of any kind.
+    /// The number of packets of any kind, like the next two fields.
     pub sent: u64,
     pub received: u64,
     pub lost: u64,
@@ -57,7 +57,8 @@ pub struct Path {
     pub rtt: Duration,
 }
 
-/// Cheap to clone; the connection is closed when the last clone and the last stream are dropped.
+/// An authenticated connection. It is cheap to clone, and is closed when the last clone and the last stream are
+/// dropped.
 #[derive(Debug, Clone)]
 pub struct Connection {
     shared: Arc<Shared>,
@@ -69,9 +70,10 @@ struct Shared {
     plane: Plane,
     peer: Peer,
     token: Option<TokenId>,
-    agreed: Agreed,
-    account: Arc<Account>,
-    deaf: AtomicU32,
+    negotiated: Negotiated,
+    stream_state: Arc<SharedStreamState>,
+    /// Consecutive request timeouts during which no packet arrived.
+    unresponsive_count: AtomicU32,
 }
 
 impl Connection {
@@ -80,10 +82,13 @@ impl Connection {
         plane: Plane,
         peer: Peer,
         token: Option<TokenId>,
-        agreed: Agreed,
+        negotiated: Negotiated,
     ) -> Connection {
-        let (account, deaf) = (Account::of(&quinn, plane), AtomicU32::new(0));
-        Connection { shared: Arc::new(Shared { quinn, plane, peer, token, agreed, account, deaf }) }
+        let stream_state = SharedStreamState::new(&quinn, plane);
+        let unresponsive_count = AtomicU32::new(0);
+        Connection {
+            shared: Arc::new(Shared { quinn, plane, peer, token, negotiated, stream_state, unresponsive_count }),
+        }
     }
 
     /// Whether both are handles to one connection.
@@ -111,8 +116,8 @@ impl Connection {
     }
 
     /// The negotiated protocol version and features.
-    pub fn agreed(&self) -> &Agreed {
-        &self.shared.agreed
+    pub fn agreed(&self) -> &Negotiated {
+        &self.shared.negotiated
     }
 
     pub fn remote_address(&self) -> SocketAddr {
@@ -120,8 +125,8 @@ impl Connection {
     }
 
     /// The number of streams reset because the peer sent invalid data.
-    pub fn fault_count(&self) -> u64 {
-        self.shared.account.fault_count()
+    pub fn malformed_stream_count(&self) -> u64 {
+        self.shared.stream_state.malformed_stream_count()
     }
 
     pub fn is_closed(&self) -> bool {
@@ -148,19 +153,19 @@ impl Connection {
         Request: Serialize,
         Response: DeserializeOwned,
     {
-        let received = self.received();
-        let answer = async {
+        let received = self.packets_received();
+        let exchange = async {
             let mut stream = self.open(request).await?;
             stream.finish().await?;
             stream.next().await?.ok_or(StreamError::Ended)
         };
-        match timeout(deadline, answer).await {
-            Ok(answer) => {
-                self.shared.deaf.store(0, Ordering::Relaxed);
-                answer
+        match timeout(deadline, exchange).await {
+            Ok(result) => {
+                self.shared.unresponsive_count.store(0, Ordering::Relaxed);
+                result
             }
             Err(_) => {
-                self.judge(received);
+                self.check_liveness(received);
                 Err(StreamError::Deadline(deadline))
             }
         }
@@ -169,9 +174,9 @@ impl Connection {
     /// Sends a request and returns its stream for further messages.
     pub async fn open<Request: Serialize>(&self, request: &Request) -> Result<Stream, StreamError> {
         // Blocks while the peer's limit of open streams is reached.
-        let opened = timeout(REQUEST_DEADLINE, self.shared.quinn.open_bi()).await;
-        let (send, receive) = opened.map_err(|_| StreamError::Deadline(REQUEST_DEADLINE))??;
-        let mut stream = Stream::new(send, receive, self.shared.account.clone());
+        let opened = timeout(REQUEST_TIMEOUT, self.shared.quinn.open_bi()).await;
+        let (send, receive) = opened.map_err(|_| StreamError::Deadline(REQUEST_TIMEOUT))??;
+        let mut stream = Stream::new(send, receive, self.shared.stream_state.clone());
         stream.send(request).await?;
         Ok(stream)
     }
@@ -179,37 +184,38 @@ impl Connection {
     /// The next stream the other side opens; its first message is the request.
     pub async fn accept(&self) -> Result<Stream, StreamError> {
         let (send, receive) = self.shared.quinn.accept_bi().await?;
-        Ok(Stream::new(send, receive, self.shared.account.clone()))
+        Ok(Stream::new(send, receive, self.shared.stream_state.clone()))
     }
 
     /// Serves the peer's requests until the connection closes, and returns the reason. Each request runs in its own
     /// task, so a failure or panic does not affect the others. Running tasks are aborted when the connection closes or
     /// this future is dropped. QUIC's limit on open streams bounds their number.
-    pub async fn serve<Request, Handler, Handling>(&self, handler: Handler) -> StreamError
+    pub async fn serve<Request, Handler, HandlerFuture>(&self, handler: Handler) -> StreamError
     where
         Request: DeserializeOwned + Send + 'static,
-        Handler: Fn(Request, Stream) -> Handling + Clone + Send + Sync + 'static,
-        Handling: Future<Output = ()> + Send + 'static,
+        Handler: Fn(Request, Stream) -> HandlerFuture + Clone + Send + Sync + 'static,
+        HandlerFuture: Future<Output = ()> + Send + 'static,
     {
-        let mut running = JoinSet::new();
+        let mut handlers = JoinSet::new();
         loop {
             tokio::select! {
                 stream = self.accept() => {
                     let mut stream = match stream {
                         Ok(stream) => stream,
-                        Err(end) => return end,
+                        Err(error) => return error,
                     };
-                    let (handler, peer) = (handler.clone(), self.shared.peer.clone());
-                    running.spawn(async move {
-                        match stream.next_within(REQUEST_DEADLINE).await {
+                    let handler = handler.clone();
+                    let peer = self.shared.peer.clone();
+                    handlers.spawn(async move {
+                        match stream.next_within(REQUEST_TIMEOUT).await {
                             Ok(request) => handler(request, stream).await,
-                            Err(fault) => debug!(%peer, fault = chain(&fault), "a request could not be parsed"),
+                            Err(error) => debug!(%peer, fault = chain(&error), "a request could not be parsed"),
                         }
                     });
                 }
-                Some(ended) = running.join_next() => {
-                    if let Err(failed) = ended && failed.is_panic() {
-                        error!(peer = %self.shared.peer, %failed, "a request handler panicked");
+                Some(joined) = handlers.join_next() => {
+                    if let Err(join_error) = joined && join_error.is_panic() {
+                        error!(peer = %self.shared.peer, failed = %join_error, "a request handler panicked");
                     }
                 }
             }
@@ -230,20 +236,20 @@ impl Connection {
     }
 
     /// Packets received, of any kind.
-    fn received(&self) -> u64 {
+    fn packets_received(&self) -> u64 {
         self.shared.quinn.stats().udp_rx.datagrams
     }
 
     /// Checks liveness after a timeout. If the handler is only slow, the peer has at least acknowledged packets.
-    fn judge(&self, received_before: u64) {
-        if self.received() != received_before {
-            self.shared.deaf.store(0, Ordering::Relaxed);
-        } else if self.shared.deaf.fetch_add(1, Ordering::Relaxed) + 1 >= DEAF_MAX {
-            self.close_with(code::DEAF, "this connection is unresponsive");
+    fn check_liveness(&self, received_before: u64) {
+        if self.packets_received() != received_before {
+            self.shared.unresponsive_count.store(0, Ordering::Relaxed);
+        } else if self.shared.unresponsive_count.fetch_add(1, Ordering::Relaxed) + 1 >= UNRESPONSIVE_MAX {
+            self.close_with(code::UNRESPONSIVE, "this connection is unresponsive");
         }
     }
 
-    /// For sending data that a correct peer would never send.
+    /// The underlying connection, for tests that send data that a correct peer would never send.
     #[cfg(test)]
     pub(crate) fn quinn(&self) -> &quinn::Connection {
         &self.shared.quinn
@@ -254,8 +260,8 @@ impl Connection {
     }
 }
 
-/// The reason text, if the peer sent one.
-pub(crate) fn reason(error: &ConnectionError) -> Option<(VarInt, String)> {
+/// The close code and the reason text, if the peer closed the connection deliberately.
+pub(crate) fn close_reason(error: &ConnectionError) -> Option<(VarInt, String)> {
     match error {
         ConnectionError::ApplicationClosed(close) => {
             Some((close.error_code, String::from_utf8_lossy(&close.reason).into_owned()))

@@ -6,7 +6,7 @@
 //! The dialing side sends keep-alives, and the shorter idle timeout of the two sides applies. A lost server or agent is
 //! therefore detected within seconds, while `orca logs` can tolerate an unreliable network.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -23,12 +23,12 @@ use tokio::time::timeout;
 use tracing::{debug, error, warn};
 
 pub use self::handshake_limit::network;
-use self::handshake_limit::{Entry, HandshakeLimiter};
+use self::handshake_limit::{HandshakeDecision, HandshakeLimiter};
 use self::runtime::WatchedRuntime;
-use crate::connection::{Connection, code, reason};
-use crate::identity::{Identity, Peer, ResetKey, Token, TokenSecret, certificate_of, has_expired, named};
-use crate::stream::{Account, CONNECTION_WINDOW, STREAM_WINDOW, Stream, StreamError};
-use crate::version::{Agreed, Hello, HelloResponse, Incompatible, Opening, PresentedToken};
+use crate::connection::{Connection, close_reason, code};
+use crate::identity::{Identity, Peer, ResetKey, Token, TokenSecret, certificate_info, has_expired, peer_certificate};
+use crate::stream::{CONNECTION_WINDOW, STREAM_WINDOW, SharedStreamState, Stream, StreamError};
+use crate::version::{Hello, HelloResponse, Incompatible, Negotiated, Opening, PresentedToken};
 use crate::{Plane, cause};
 
 mod handshake_limit;
@@ -42,27 +42,29 @@ const CONTROL_PLANES: &[Plane] = &[Plane::Peer, Plane::Agent, Plane::Client];
 /// Timeout for the handshake and hello together, and so also for detecting an unreachable address.
 pub const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Idle timeout for peers and agents. With [`BRISK_KEEP_ALIVE`], four consecutive packets must be lost.
-const BRISK_IDLE: Duration = Duration::from_secs(5);
-const BRISK_KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// Idle timeout for peers and agents. With [`NODE_KEEP_ALIVE`], four consecutive packets must be lost.
+const NODE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const NODE_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// For users, whose networks may stall. NAT devices forget a flow after 20 to 30 s.
-const CALM_IDLE: Duration = Duration::from_secs(30);
-const CALM_KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// Idle timeout for users, whose networks may stall. NAT devices forget a flow after 20 to 30 s.
+const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const CLIENT_KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// Requests one side of a connection may have open: a busy agent ships logs of some hundred replicas.
+/// Maximum open requests per side of a connection. A busy agent ships the logs of several hundred replicas.
 const STREAMS_MAX: u32 = 1_024;
 
 /// Every path supports this size (RFC 9000, section 14); larger sizes are discovered by probing.
 const MTU: u16 = 1_200;
 
-/// Requested for each direction, because a single burst overflows the default 208 KiB. The kernel may grant less.
+/// The socket buffer size requested for each direction, because a single burst overflows the default 208 KiB. The
+/// kernel may grant less.
 const SOCKET_BUFFER: usize = 2 * 1024 * 1024;
 
 /// Maximum buffered bytes of all unprocessed handshakes.
-const UNKNOWN_BYTES_MAX: u64 = 2 * 1024 * 1024;
+const HANDSHAKE_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
-/// Connections that are admitted and not yet taken by the owner; it only spawns a task for each.
+/// Maximum admitted connections that the owner has not accepted yet. The owner only spawns a task for each, so the
+/// queue is short.
 const ACCEPTED_MAX: usize = 64;
 
 /// How the dialling side proves its identity, and whom it trusts.
@@ -100,11 +102,11 @@ impl fmt::Display for ExpectedPeer {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UntrustedPeer {
     #[error("it belongs to another cluster, or the connection is being intercepted")]
-    OtherAuthority,
-    #[error("it is {found}, not {wanted}")]
-    Other { found: Peer, wanted: ExpectedPeer },
+    OtherCa,
+    #[error("it is {found}, not {expected}")]
+    Other { found: Peer, expected: ExpectedPeer },
     #[error("its certificate contains no identity")]
-    Nobody,
+    NoIdentity,
     #[error(
         "this machine's clock shows {}, but the certificate is valid from {}; set the clock of this machine",
         .clock.to_minute(), .from.to_minute()
@@ -135,7 +137,7 @@ pub enum DialError {
     Refused { address: SocketAddr, reason: String },
     #[error("{address} has too many connections")]
     Busy { address: SocketAddr },
-    /// It is the right server, but it cannot serve anyone at the moment.
+    /// The server is the expected one, but it cannot serve any client at the moment.
     #[error("{address} is temporarily unavailable: {reason}")]
     Unavailable { address: SocketAddr, reason: String },
     #[error("{address} runs an incompatible release")]
@@ -164,7 +166,7 @@ pub enum LocalError {
     #[error("the address cannot be dialed from here")]
     Dial(#[from] quinn::ConnectError),
     #[error("the QUIC endpoint has failed; restart the process")]
-    Ended,
+    DriverExited,
 }
 
 /// A peer that requests admission, as identified by the handshake and the hello message.
@@ -191,7 +193,7 @@ pub enum Rejection {
 pub trait Admit: Fn(&Caller<'_>) -> Result<(), Rejection> + Send + Sync + 'static {}
 impl<F: Fn(&Caller<'_>) -> Result<(), Rejection> + Send + Sync + 'static> Admit for F {}
 
-/// Cheap to clone.
+/// A UDP socket on which connections are opened and accepted. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Endpoint {
     shared: Arc<Shared>,
@@ -201,21 +203,21 @@ pub struct Endpoint {
 struct Shared {
     quinn: quinn::Endpoint,
     access: RwLock<Access>,
-    brisk: Arc<TransportConfig>,
-    calm: Arc<TransportConfig>,
-    mesh: Arc<TransportConfig>,
+    node_transport: Arc<TransportConfig>,
+    client_transport: Arc<TransportConfig>,
+    mesh_transport: Arc<TransportConfig>,
     /// The planes on which it accepts connections.
     planes: &'static [Plane],
     /// True once the task that drives `quinn` has exited. Using `quinn` after that may panic.
-    ended: watch::Receiver<bool>,
+    driver_exited: watch::Receiver<bool>,
 }
 
 impl Endpoint {
     /// An endpoint for outgoing connections only.
     pub fn client(access: Access) -> Result<Endpoint, LocalError> {
-        let any = |ip: IpAddr| SocketAddr::new(ip, 0);
         // A host may have no IPv6 at all.
-        let socket = bind(any(Ipv6Addr::UNSPECIFIED.into())).or_else(|_| bind(any(Ipv4Addr::UNSPECIFIED.into())))?;
+        let socket = bind(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 0))
+            .or_else(|_| bind(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0)))?;
         Endpoint::new(socket, None, access, &[], quinn::EndpointConfig::default())
     }
 
@@ -225,22 +227,22 @@ impl Endpoint {
         identity: Identity,
         admit: impl Admit,
     ) -> Result<(Endpoint, Listener), LocalError> {
-        Endpoint::listening(bind(address)?, identity, admit, CONTROL_PLANES, quinn::EndpointConfig::default())
+        Endpoint::with_listener(bind(address)?, identity, admit, CONTROL_PLANES, quinn::EndpointConfig::default())
     }
 
     /// An endpoint for the mesh plane only, so that client traffic cannot fill the buffer that heartbeats use.
     pub fn mesh(
         address: SocketAddr,
-        resets: &ResetKey,
+        reset_key: &ResetKey,
         identity: Identity,
         admit: impl Admit,
     ) -> Result<(Endpoint, Listener), LocalError> {
         let socket = bind(address)?;
         mesh::enlarge_buffers(&socket);
-        Endpoint::listening(socket, identity, admit, &[Plane::Mesh], mesh::endpoint(resets))
+        Endpoint::with_listener(socket, identity, admit, &[Plane::Mesh], mesh::endpoint_config(reset_key))
     }
 
-    fn listening(
+    fn with_listener(
         socket: Socket,
         identity: Identity,
         admit: impl Admit,
@@ -261,13 +263,24 @@ impl Endpoint {
         planes: &'static [Plane],
         config: quinn::EndpointConfig,
     ) -> Result<Endpoint, LocalError> {
-        let (runtime, ended) = WatchedRuntime::new();
+        let (runtime, driver_exited) = WatchedRuntime::new();
         let quinn = quinn::Endpoint::new(config, server, socket.into(), runtime).map_err(LocalError::Bind)?;
-        let brisk = Arc::new(transport(BRISK_IDLE, Some(BRISK_KEEP_ALIVE)));
-        let calm = Arc::new(transport(CALM_IDLE, Some(CALM_KEEP_ALIVE)));
-        let mesh = Arc::new(mesh::transport());
+        let node_transport = Arc::new(transport_config(NODE_IDLE_TIMEOUT, Some(NODE_KEEP_ALIVE)));
+        let client_transport = Arc::new(transport_config(CLIENT_IDLE_TIMEOUT, Some(CLIENT_KEEP_ALIVE)));
+        let mesh_transport = Arc::new(mesh::transport_config());
         let access = RwLock::new(access);
-        Ok(Endpoint { shared: Arc::new(Shared { quinn, access, brisk, calm, mesh, planes, ended }) })
+
+        Ok(Endpoint {
+            shared: Arc::new(Shared {
+                quinn,
+                access,
+                node_transport,
+                client_transport,
+                mesh_transport,
+                planes,
+                driver_exited,
+            }),
+        })
     }
 
     pub fn local_address(&self) -> Result<SocketAddr, LocalError> {
@@ -285,7 +298,7 @@ impl Endpoint {
 
     /// The number of connections in both directions, including those that only a stream keeps open.
     pub fn connection_count(&self) -> usize {
-        if *self.shared.ended.borrow() { 0 } else { self.shared.quinn.open_connections() }
+        if *self.shared.driver_exited.borrow() { 0 } else { self.shared.quinn.open_connections() }
     }
 
     /// Closes all connections and waits until the peers have been notified.
@@ -295,19 +308,27 @@ impl Endpoint {
         let _ = timeout(HANDSHAKE_DEADLINE, self.shared.quinn.wait_idle()).await;
     }
 
-    pub async fn dial(&self, address: SocketAddr, plane: Plane, wanted: ExpectedPeer) -> Result<Connection, DialError> {
-        if *self.shared.ended.borrow() {
-            return Err(DialError::Local { address, source: LocalError::Ended });
+    /// Connects to `address` on a plane, and verifies that the server is the expected peer.
+    pub async fn dial(
+        &self,
+        address: SocketAddr,
+        plane: Plane,
+        expected: ExpectedPeer,
+    ) -> Result<Connection, DialError> {
+        if *self.shared.driver_exited.borrow() {
+            return Err(DialError::Local { address, source: LocalError::DriverExited });
         }
+
         let access = self.shared.access.read().unwrap_or_else(PoisonError::into_inner).clone();
         if plane != Plane::Client && matches!(access, Access::Token(_)) {
             return Err(DialError::Token(plane));
         }
-        let address = self.reachable_form(address);
-        let stranger = Arc::new(OnceLock::new());
-        let opening = self.open(address, plane, wanted, &access, stranger.clone());
+
+        let address = self.map_to_socket_family(address);
+        let verification_error = Arc::new(OnceLock::new());
+        let opening = self.open(address, plane, expected, &access, verification_error.clone());
         match timeout(HANDSHAKE_DEADLINE, opening).await {
-            Ok(opened) => opened.map_err(|error| match (error, stranger.get()) {
+            Ok(opened) => opened.map_err(|error| match (error, verification_error.get()) {
                 (DialError::Unreachable { .. }, Some(stranger)) => {
                     DialError::Stranger { address, stranger: stranger.clone() }
                 }
@@ -317,8 +338,9 @@ impl Endpoint {
         }
     }
 
-    /// A socket for IPv6 reaches IPv4 addresses in their mapped form only.
-    fn reachable_form(&self, address: SocketAddr) -> SocketAddr {
+    /// Converts an IPv4 address to its mapped form if the socket is IPv6, which reaches IPv4 addresses only in that
+    /// form.
+    fn map_to_socket_family(&self, address: SocketAddr) -> SocketAddr {
         match (self.shared.quinn.local_addr(), address) {
             (Ok(SocketAddr::V6(_)), SocketAddr::V4(v4)) => SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port()),
             _ => address,
@@ -329,53 +351,61 @@ impl Endpoint {
         &self,
         address: SocketAddr,
         plane: Plane,
-        wanted: ExpectedPeer,
+        expected: ExpectedPeer,
         access: &Access,
-        stranger: Arc<OnceLock<UntrustedPeer>>,
+        verification_error: Arc<OnceLock<UntrustedPeer>>,
     ) -> Result<Connection, DialError> {
-        let local = |source: LocalError| DialError::Local { address, source };
-        let tls = tls::client(access, plane, wanted, stranger).map_err(|error| local(error.into()))?;
+        let tls = tls::client(access, plane, expected, verification_error)
+            .map_err(|error| DialError::Local { address, source: error.into() })?;
         let mut config = quinn::ClientConfig::new(Arc::new(tls));
         config.transport_config(match plane {
-            Plane::Peer | Plane::Agent => self.shared.brisk.clone(),
-            Plane::Client => self.shared.calm.clone(),
-            Plane::Mesh => self.shared.mesh.clone(),
+            Plane::Peer | Plane::Agent => self.shared.node_transport.clone(),
+            Plane::Client => self.shared.client_transport.clone(),
+            Plane::Mesh => self.shared.mesh_transport.clone(),
         });
+
         // Both sides ignore the server name, but it must be syntactically valid.
         let connecting = self.shared.quinn.connect_with(config, address, "orca");
-        let quinn = connecting.map_err(|error| local(error.into()))?.await.map_err(|e| refused(address, e))?;
+        let quinn = connecting
+            .map_err(|error| DialError::Local { address, source: error.into() })?
+            .await
+            .map_err(|error| to_dial_error(address, error))?;
 
-        // Checked in the handshake; here it is only read again.
-        let peer = certificate_of(&quinn).and_then(|der| named(&der)).map_or(Peer::Anonymous, |named| named.peer);
+        // The handshake has already verified the certificate.
+        let peer =
+            peer_certificate(&quinn).and_then(|der| certificate_info(&der)).map_or(Peer::Anonymous, |info| info.peer);
         let token = match access {
             Access::Certificate(_) => None,
             Access::Token(token) => {
                 Some(PresentedToken { id: token.id.to_string(), secret: token.secret.reveal().to_string() })
             }
         };
-        let own = Hello::own();
-        let answer = async {
+
+        let own_hello = Hello::own();
+        let exchange = async {
             let (send, receive) = quinn.open_bi().await?;
-            let mut control = Stream::new(send, receive, Account::of(&quinn, plane));
-            control.send(&Opening { hello: own.clone(), token }).await?;
+            let mut control = Stream::new(send, receive, SharedStreamState::new(&quinn, plane));
+            control.send(&Opening { hello: own_hello.clone(), token }).await?;
             control.finish().await?;
             control.next::<HelloResponse>().await?.ok_or(StreamError::Ended)
         };
-        let answer = answer.await.map_err(|error| match (error, quinn.close_reason()) {
+        let response = exchange.await.map_err(|error| match (error, quinn.close_reason()) {
             // The stream failed because the connection was closed, so report that cause.
-            (_, Some(cause)) => refused(address, cause),
+            (_, Some(cause)) => to_dial_error(address, cause),
             (source, None) => DialError::Unreachable { address, source },
         })?;
-        let agreed = own.agree(&answer.hello).map_err(|source| DialError::Incompatible { address, source })?;
-        if let Some(reason) = answer.refused {
+
+        let negotiated =
+            own_hello.negotiate(&response.hello).map_err(|source| DialError::Incompatible { address, source })?;
+        if let Some(reason) = response.refused {
             return Err(DialError::Refused { address, reason });
         }
-        Ok(Connection::new(quinn, plane, peer, None, agreed))
+        Ok(Connection::new(quinn, plane, peer, None, negotiated))
     }
 }
 
-fn refused(address: SocketAddr, error: ConnectionError) -> DialError {
-    match reason(&error) {
+fn to_dial_error(address: SocketAddr, error: ConnectionError) -> DialError {
+    match close_reason(&error) {
         Some((code::BUSY, _)) => DialError::Busy { address },
         Some((code::UNAVAILABLE, reason)) => DialError::Unavailable { address, reason },
         Some((code::REFUSED | code::HELLO, reason)) => DialError::Refused { address, reason },
@@ -405,56 +435,60 @@ impl Listener {
     }
 }
 
+/// Runs a handshake for each incoming connection, within the rate limits, until the endpoint or its listener closes.
 async fn listen<A: Admit>(shared: Arc<Shared>, accepted: mpsc::Sender<Connection>, admit: Arc<A>) {
-    let mut gate = HandshakeLimiter::new(Instant::now());
+    let mut limiter = HandshakeLimiter::new(Instant::now());
     let mut handshakes = JoinSet::new();
-    let mut ended = shared.ended.clone();
+    let mut driver_exited = shared.driver_exited.clone();
     loop {
         let incoming = tokio::select! {
             incoming = shared.quinn.accept() => match incoming {
                 Some(incoming) => incoming,
                 None => return,
             },
-            Some(ended) = handshakes.join_next() => {
-                if let Err(failed) = ended && failed.is_panic() {
-                    error!(%failed, "a handshake panicked");
+            Some(joined) = handshakes.join_next() => {
+                if let Err(join_error) = joined && join_error.is_panic() {
+                    error!(failed = %join_error, "a handshake panicked");
                 }
                 continue;
             }
-            _ = ended.wait_for(|ended| *ended) => return,
+            _ = driver_exited.wait_for(|has_exited| *has_exited) => return,
             () = accepted.closed() => {
                 shared.quinn.set_server_config(None);
                 return;
             }
         };
+
         let source = incoming.remote_address();
-        let proven = incoming.remote_address_validated();
-        match gate.entry(source.ip(), proven, handshakes.len(), Instant::now()) {
-            Entry::Open => {
-                let (shared, accepted, admit) = (shared.clone(), accepted.clone(), admit.clone());
+        let is_validated = incoming.remote_address_validated();
+        match limiter.decide(source.ip(), is_validated, handshakes.len(), Instant::now()) {
+            HandshakeDecision::Accept => {
+                let shared = shared.clone();
+                let accepted = accepted.clone();
+                let admit = admit.clone();
                 handshakes.spawn(async move {
-                    match timeout(HANDSHAKE_DEADLINE, welcome(&shared, incoming, &*admit)).await {
+                    match timeout(HANDSHAKE_DEADLINE, accept_connection(&shared, incoming, &*admit)).await {
                         Ok(Ok(connection)) => {
                             if let Err(mpsc::error::TrySendError::Full(connection)) = accepted.try_send(connection) {
                                 warn!(%source, "too many connections are waiting to be served");
                                 connection.close_with(code::BUSY, "too many connections; try again");
                             }
                         }
-                        Ok(Err(fault)) => debug!(%source, fault = cause::chain(&fault), "not admitted"),
+                        Ok(Err(error)) => debug!(%source, fault = cause::chain(&error), "not admitted"),
                         Err(_) => debug!(%source, "handshake timed out"),
                     }
                 });
             }
-            Entry::Prove => match incoming.retry() {
+            HandshakeDecision::Retry => match incoming.retry() {
                 Ok(()) => {}
-                Err(unproven) => unproven.into_incoming().ignore(),
+                Err(retry_error) => retry_error.into_incoming().ignore(),
             },
-            Entry::Silence => incoming.ignore(),
+            HandshakeDecision::Ignore => incoming.ignore(),
         }
     }
 }
 
-/// Why a caller was not admitted; for the log.
+/// The reason why a caller was not admitted, for the log.
 #[derive(Debug, thiserror::Error)]
 enum NotAdmitted {
     #[error("the handshake failed")]
@@ -465,23 +499,26 @@ enum NotAdmitted {
     Refused(String),
 }
 
-async fn welcome(shared: &Shared, incoming: quinn::Incoming, admit: &impl Admit) -> Result<Connection, NotAdmitted> {
+/// Completes the handshake, exchanges hello messages and applies the admission policy.
+async fn accept_connection(
+    shared: &Shared,
+    incoming: quinn::Incoming,
+    admit: &impl Admit,
+) -> Result<Connection, NotAdmitted> {
     let quinn = incoming.accept().map_err(NotAdmitted::Handshake)?.await.map_err(NotAdmitted::Handshake)?;
-    let refuse = |code: VarInt, reason: String| {
-        quinn.close(code, reason.as_bytes());
-        Err(NotAdmitted::Refused(reason))
+
+    let Some(plane) = negotiated_plane(&quinn) else {
+        return refuse(&quinn, code::REFUSED, "there is no plane with this name".to_owned());
     };
-    let Some(plane) = plane_of(&quinn) else {
-        return refuse(code::REFUSED, "there is no plane with this name".to_owned());
-    };
-    let peer = match certificate_of(&quinn) {
+    let peer = match peer_certificate(&quinn) {
         None => Peer::Anonymous,
         Some(certificate) => {
             let access = shared.access.read().unwrap_or_else(PoisonError::into_inner);
-            match (named(&certificate), &*access) {
-                (Some(named), Access::Certificate(own)) if named.cluster == own.cluster() => named.peer,
+            match (certificate_info(&certificate), &*access) {
+                (Some(info), Access::Certificate(own)) if info.cluster == own.cluster() => info.peer,
                 _ => {
                     return refuse(
+                        &quinn,
                         code::REFUSED,
                         "the certificate does not belong to a member of this cluster".to_owned(),
                     );
@@ -489,66 +526,82 @@ async fn welcome(shared: &Shared, incoming: quinn::Incoming, admit: &impl Admit)
             }
         }
     };
+
     if !plane.admits(&peer) {
-        return refuse(code::REFUSED, format!("{peer} may not open the {plane} plane"));
+        return refuse(&quinn, code::REFUSED, format!("{peer} may not open the {plane} plane"));
     }
+
     if plane != Plane::Agent && has_expired(&quinn) {
-        return refuse(code::UNAVAILABLE, "the certificate of this node has expired and must be renewed".to_owned());
+        return refuse(
+            &quinn,
+            code::UNAVAILABLE,
+            "the certificate of this node has expired and must be renewed".to_owned(),
+        );
     }
 
     let (send, receive) = quinn.accept_bi().await.map_err(NotAdmitted::Handshake)?;
-    let mut control = Stream::new(send, receive, Account::of(&quinn, plane));
+    let mut control = Stream::new(send, receive, SharedStreamState::new(&quinn, plane));
     let opening: Opening = match control.next().await {
         Ok(Some(opening)) => opening,
-        Ok(None) => return refuse(code::HELLO, "the connection did not start with a hello message".to_owned()),
-        Err(fault) => {
+        Ok(None) => return refuse(&quinn, code::HELLO, "the connection did not start with a hello message".to_owned()),
+        Err(error) => {
             quinn.close(code::HELLO, b"the connection began without a hello");
-            return Err(NotAdmitted::Hello(fault));
+            return Err(NotAdmitted::Hello(error));
         }
     };
+
     let hello = Hello::own();
-    let (admitted, refused) = match judge(&hello, &opening, plane, &peer, quinn.remote_address(), admit) {
+    let (admitted, refused) = match check_admission(&hello, &opening, plane, &peer, quinn.remote_address(), admit) {
         Ok(admitted) => (Some(admitted), None),
         Err(Rejection::Denied(reason)) => (None, Some(reason)),
         // Uses a close code that the dialer can distinguish from a denial.
-        Err(Rejection::Unavailable(reason)) => return refuse(code::UNAVAILABLE, reason),
+        Err(Rejection::Unavailable(reason)) => return refuse(&quinn, code::UNAVAILABLE, reason),
     };
     control.send(&HelloResponse { hello, refused: refused.clone() }).await.map_err(NotAdmitted::Hello)?;
     control.finish().await.map_err(NotAdmitted::Hello)?;
+
     match (admitted, refused) {
-        (Some((agreed, token)), _) => Ok(Connection::new(quinn, plane, peer, token, agreed)),
+        (Some((negotiated, token)), _) => Ok(Connection::new(quinn, plane, peer, token, negotiated)),
         (None, reason) => {
             // The response must arrive before the connection closes; the enclosing deadline bounds the wait.
             control.closed().await;
-            refuse(code::REFUSED, reason.unwrap_or_default())
+            refuse(&quinn, code::REFUSED, reason.unwrap_or_default())
         }
     }
 }
 
-fn judge(
+/// Closes the connection, and sends the reason to the caller.
+fn refuse(quinn: &quinn::Connection, code: VarInt, reason: String) -> Result<Connection, NotAdmitted> {
+    quinn.close(code, reason.as_bytes());
+    Err(NotAdmitted::Refused(reason))
+}
+
+/// Negotiates the protocol version and applies the admission policy. Returns the ID of the token, if one was presented.
+fn check_admission(
     own: &Hello,
     opening: &Opening,
     plane: Plane,
     peer: &Peer,
     address: SocketAddr,
     admit: &impl Admit,
-) -> Result<(Agreed, Option<TokenId>), Rejection> {
-    let denied = |reason: &str| Rejection::Denied(reason.to_owned());
-    let agreed = own.agree(&opening.hello).map_err(|incompatible| denied(&incompatible.to_string()))?;
+) -> Result<(Negotiated, Option<TokenId>), Rejection> {
+    let negotiated =
+        own.negotiate(&opening.hello).map_err(|incompatible| Rejection::Denied(incompatible.to_string()))?;
     let token = match (peer, &opening.token) {
         (Peer::Node { .. } | Peer::User { .. }, _) => None,
-        (Peer::Anonymous, None) => return Err(denied("a certificate or a token is required")),
-        (Peer::Anonymous, Some(shown)) => match (shown.id.parse(), TokenSecret::parse(&shown.secret)) {
+        (Peer::Anonymous, None) => return Err(Rejection::Denied("a certificate or a token is required".to_owned())),
+        (Peer::Anonymous, Some(presented)) => match (presented.id.parse(), TokenSecret::parse(&presented.secret)) {
             (Ok(id), Some(secret)) => Some((id, secret)),
-            _ => return Err(denied("the token is malformed")),
+            _ => return Err(Rejection::Denied("the token is malformed".to_owned())),
         },
     };
+
     let caller = Caller { plane, peer, token: token.as_ref().map(|(id, secret)| (id, secret)), address };
     admit(&caller)?;
-    Ok((agreed, token.map(|(id, _)| id)))
+    Ok((negotiated, token.map(|(id, _)| id)))
 }
 
-fn plane_of(quinn: &quinn::Connection) -> Option<Plane> {
+fn negotiated_plane(quinn: &quinn::Connection) -> Option<Plane> {
     let data = quinn.handshake_data()?.downcast::<HandshakeData>().ok()?;
     Plane::from_alpn(&data.protocol?)
 }
@@ -556,18 +609,18 @@ fn plane_of(quinn: &quinn::Connection) -> Option<Plane> {
 fn server_config(identity: &Identity, planes: &[Plane]) -> Result<quinn::ServerConfig, LocalError> {
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls::server(identity, planes)?));
     config.transport_config(Arc::new(match planes.contains(&Plane::Mesh) {
-        true => mesh::transport(),
-        // The dialer's shorter idle time counts, see above.
-        false => transport(CALM_IDLE, None),
+        true => mesh::transport_config(),
+        // The shorter idle timeout of the two sides applies, so the dialer decides.
+        false => transport_config(CLIENT_IDLE_TIMEOUT, None),
     }));
     config.max_incoming(handshake_limit::HANDSHAKES_MAX);
-    config.incoming_buffer_size_total(UNKNOWN_BYTES_MAX);
+    config.incoming_buffer_size_total(HANDSHAKE_BYTES_MAX);
     Ok(config)
 }
 
-fn transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {
+fn transport_config(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {
     let mut config = TransportConfig::default();
-    let idle = IdleTimeout::try_from(idle).expect("an idle time of seconds can be written");
+    let idle = IdleTimeout::try_from(idle).expect("a timeout of seconds fits in a QUIC varint");
     config.max_idle_timeout(Some(idle));
     config.keep_alive_interval(keep_alive);
     config.max_concurrent_bidi_streams(VarInt::from_u32(STREAMS_MAX));
@@ -582,20 +635,23 @@ fn transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {
 }
 
 fn bind(address: SocketAddr) -> Result<Socket, LocalError> {
-    let open = || {
-        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-        if address.is_ipv6() {
-            socket.set_only_v6(false)?;
+    open_socket(address).map_err(LocalError::Bind)
+}
+
+fn open_socket(address: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+
+    for set_size in [Socket::set_recv_buffer_size, Socket::set_send_buffer_size] {
+        if let Err(error) = set_size(&socket, SOCKET_BUFFER) {
+            debug!(%error, "the UDP buffers of the kernel could not be enlarged");
         }
-        for set in [Socket::set_recv_buffer_size, Socket::set_send_buffer_size] {
-            if let Err(error) = set(&socket, SOCKET_BUFFER) {
-                debug!(%error, "the UDP buffers of the kernel could not be enlarged");
-            }
-        }
-        socket.bind(&address.into())?;
-        Ok(socket)
-    };
-    open().map_err(LocalError::Bind)
+    }
+
+    socket.bind(&address.into())?;
+    Ok(socket)
 }
 
 #[cfg(test)]
@@ -606,7 +662,7 @@ mod tests {
     use super::*;
     use crate::identity::{Authority, KeyRequest};
 
-    const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+    const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
     fn node(authority: &Authority, number: u64, now: Timestamp) -> Identity {
         let request = KeyRequest::generate();
@@ -615,14 +671,15 @@ mod tests {
     }
 
     fn now() -> Timestamp {
-        let since_1970 = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap();
-        Timestamp(u64::try_from(since_1970.as_millis()).unwrap())
+        let since_epoch = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap();
+        Timestamp(u64::try_from(since_epoch.as_millis()).unwrap())
     }
 
     #[tokio::test]
-    async fn messages_that_only_begin_fill_no_memory() {
+    async fn partial_messages_cannot_exceed_the_buffer_limit() {
         // Five partial messages of 13 MiB exceed the buffer limit of a connection; four do not.
-        const BEGINNING: usize = 13 * 1024 * 1024;
+        const PARTIAL_BYTES: usize = 13 * 1024 * 1024;
+
         let authority = Authority::create(ClusterId(7), now());
         let (server, mut listener) =
             Endpoint::server(ANY_PORT, node(&authority, 1, now()), |_: &Caller<'_>| Ok(())).unwrap();
@@ -630,36 +687,46 @@ mod tests {
         let dialed = client.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
         let accepted = listener.accept().await.unwrap();
 
-        let (mut sending, mut reading) = (JoinSet::new(), JoinSet::new());
+        let mut sending = JoinSet::new();
+        let mut reading = JoinSet::new();
         for _ in 0..5 {
             let (mut send, receive) = dialed.quinn().open_bi().await.unwrap();
             sending.spawn(async move {
-                let mut head = u32::try_from(BEGINNING + 2).unwrap().to_be_bytes().to_vec();
+                let mut head = u32::try_from(PARTIAL_BYTES + 2).unwrap().to_be_bytes().to_vec();
                 head.push(0);
                 // A write fails if its stream is stopped meanwhile; `stopped` reports both cases.
                 let _ = send.write_all(&head).await;
-                let _ = send.write_all(&vec![b' '; BEGINNING]).await;
-                let why = send.stopped().await;
+                let _ = send.write_all(&vec![b' '; PARTIAL_BYTES]).await;
+                let stop_code = send.stopped().await;
                 drop(receive);
-                why
+                stop_code
             });
             let mut stream = accepted.accept().await.unwrap();
             reading.spawn(async move { stream.next::<u64>().await });
         }
-        let read = timeout(10 * BRISK_IDLE, reading.join_next()).await.unwrap().unwrap().unwrap();
-        assert!(matches!(read, Err(StreamError::Crowded)), "{read:?}");
-        let told = timeout(BRISK_IDLE, sending.join_next()).await.unwrap().unwrap().unwrap();
-        assert_eq!(told, Ok(Some(VarInt::from_u32(4))));
 
-        let mut sound = dialed.open(&1u64).await.unwrap();
-        sound.finish().await.unwrap();
+        let read = timeout(10 * NODE_IDLE_TIMEOUT, reading.join_next()).await.unwrap().unwrap().unwrap();
+        assert!(matches!(read, Err(StreamError::Crowded)), "{read:?}");
+        let stop_code = timeout(NODE_IDLE_TIMEOUT, sending.join_next()).await.unwrap().unwrap().unwrap();
+        assert_eq!(stop_code, Ok(Some(VarInt::from_u32(4))));
+
+        let mut valid = dialed.open(&1u64).await.unwrap();
+        valid.finish().await.unwrap();
         let mut stream = accepted.accept().await.unwrap();
-        assert_eq!(stream.next::<u64>().await.unwrap(), Some(1), "there is room for others again");
+        assert_eq!(stream.next::<u64>().await.unwrap(), Some(1), "other streams can be read again");
         assert!(reading.try_join_next().is_none() && sending.try_join_next().is_none());
     }
 
+    /// Completes the QUIC handshake, but sends no hello.
+    async fn handshake_only(client: &Endpoint, access: &Access, address: SocketAddr) -> quinn::Connection {
+        let tls = tls::client(access, Plane::Agent, ExpectedPeer::Anyone, Arc::default()).unwrap();
+        let config = quinn::ClientConfig::new(Arc::new(tls));
+        let address = client.map_to_socket_family(address);
+        client.shared.quinn.connect_with(config, address, "orca").unwrap().await.unwrap()
+    }
+
     #[tokio::test]
-    async fn without_a_hello_in_time_there_is_no_connection() {
+    async fn a_connection_without_a_timely_valid_hello_is_closed() {
         let now = now();
         let authority = Authority::create(ClusterId(7), now);
         let (server, mut listener) =
@@ -668,26 +735,21 @@ mod tests {
 
         let access = Access::Certificate(node(&authority, 2, now));
         let client = Endpoint::client(access.clone()).unwrap();
-        let handshake = async || {
-            let tls = tls::client(&access, Plane::Agent, ExpectedPeer::Anyone, Arc::default()).unwrap();
-            let config = quinn::ClientConfig::new(Arc::new(tls));
-            let address = client.reachable_form(address);
-            client.shared.quinn.connect_with(config, address, "orca").unwrap().await.unwrap()
-        };
-        let silent = handshake().await;
-        let nonsense = handshake().await;
-        let (mut send, _receive) = nonsense.open_bi().await.unwrap();
+
+        let idle = handshake_only(&client, &access, address).await;
+        let malformed = handshake_only(&client, &access, address).await;
+        let (mut send, _receive) = malformed.open_bi().await.unwrap();
         send.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
 
-        let refused = reason(&nonsense.closed().await).unwrap();
+        let refused = close_reason(&malformed.closed().await).unwrap();
         assert_eq!(refused.0, code::HELLO);
-        let dropped = timeout(2 * HANDSHAKE_DEADLINE, silent.closed()).await.unwrap();
+        let dropped = timeout(2 * HANDSHAKE_DEADLINE, idle.closed()).await.unwrap();
         assert!(matches!(dropped, ConnectionError::ApplicationClosed(_)), "{dropped:?}");
         assert!(listener.accepted.try_recv().is_err());
 
-        let sound = client.dial(address, Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
+        let valid = client.dial(address, Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
         assert_eq!(listener.accept().await.unwrap().peer(), &Peer::Node { node: NodeId(2), raft: None });
-        drop(sound);
+        drop(valid);
         server.close("the test is over").await;
         assert!(listener.accept().await.is_none());
     }

@@ -2,9 +2,9 @@
 //! addresses, so a node can change its address.
 //!
 //! ```text
-//!   spiffe://<cluster>/node/<node>      a node; with the next one, a voter
+//!   spiffe://<cluster>/node/<node>      a node; a voter also has the next URI
 //!   spiffe://<cluster>/raft/<raft id>
-//!   spiffe://<cluster>/user/<token>     a person or a pipeline, standing for a token
+//!   spiffe://<cluster>/user/<token>     a person or a pipeline, identified by a token
 //! ```
 //!
 //! A private key never leaves the machine that generated it. A [`KeyRequest`] is sent to the leader, and the [`Issued`]
@@ -60,7 +60,11 @@ impl Peer {
 
     /// `None` unless the names are exactly those of one node, one voter or one user of one cluster.
     fn from_uris(uris: &[String]) -> Option<(ClusterId, Peer)> {
-        let (mut cluster, mut node, mut raft, mut token) = (None::<ClusterId>, None, None, None);
+        let mut cluster = None::<ClusterId>;
+        let mut node = None;
+        let mut raft = None;
+        let mut token = None;
+
         for uri in uris {
             let mut parts = uri.strip_prefix("spiffe://")?.split('/');
             let (Some(domain), Some(kind), Some(id), None) = (parts.next(), parts.next(), parts.next(), parts.next())
@@ -70,16 +74,18 @@ impl Peer {
             if cluster.replace(domain.parse().ok()?).is_some_and(|other| other.to_string() != domain) {
                 return None;
             }
-            let twice = match kind {
+
+            let is_duplicate = match kind {
                 "node" => node.replace(id.parse::<NodeId>().ok()?).is_some(),
                 "raft" => raft.replace(id.parse::<u64>().ok()?).is_some(),
                 "user" => token.replace(id.parse::<TokenId>().ok()?).is_some(),
                 _ => return None,
             };
-            if twice {
+            if is_duplicate {
                 return None;
             }
         }
+
         let peer = match (node, raft, token) {
             (Some(node), raft, None) => Peer::Node { node, raft },
             (None, None, Some(token)) => Peer::User { token },
@@ -102,46 +108,58 @@ impl fmt::Display for Peer {
 
 /// The identity that a certificate claims. The handshake verifies it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Named {
+pub(crate) struct CertificateInfo {
     pub cluster: ClusterId,
     pub peer: Peer,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
 }
 
-pub(crate) fn named(certificate: &[u8]) -> Option<Named> {
+/// Parses a certificate. Returns `None` unless it identifies exactly one node or user.
+pub(crate) fn certificate_info(certificate: &[u8]) -> Option<CertificateInfo> {
     let (cluster, peer) = Peer::from_uris(&uris(certificate)?)?;
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
-    let time = |seconds: i64| Some(Timestamp(u64::try_from(seconds).ok()?.checked_mul(1000)?));
+
     let validity = parsed.validity();
-    Some(Named {
+    Some(CertificateInfo {
         cluster,
         peer,
-        not_before: time(validity.not_before.timestamp())?,
-        not_after: time(validity.not_after.timestamp())?,
+        not_before: from_unix_seconds(validity.not_before.timestamp())?,
+        not_after: from_unix_seconds(validity.not_after.timestamp())?,
     })
 }
 
+fn from_unix_seconds(seconds: i64) -> Option<Timestamp> {
+    Some(Timestamp(u64::try_from(seconds).ok()?.checked_mul(1000)?))
+}
+
 /// The certificate of the remote side.
-pub(crate) fn certificate_of(quinn: &quinn::Connection) -> Option<CertificateDer<'static>> {
+pub(crate) fn peer_certificate(quinn: &quinn::Connection) -> Option<CertificateDer<'static>> {
     let chain = quinn.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     chain.into_iter().next()
 }
 
 /// Whether the certificate of the remote side has expired.
 pub(crate) fn has_expired(quinn: &quinn::Connection) -> bool {
-    certificate_of(quinn).and_then(|der| named(&der)).is_some_and(|found| crate::clock::wall() > found.not_after)
+    peer_certificate(quinn)
+        .and_then(|der| certificate_info(&der))
+        .is_some_and(|found| crate::clock::wall() > found.not_after)
 }
 
 /// The alternative names, if all of them are URIs.
 fn uris(certificate: &[u8]) -> Option<Vec<String>> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
     let names = parsed.subject_alternative_name().ok()??;
-    let uri = |name: &GeneralName<'_>| match name {
-        GeneralName::URI(uri) => Some((*uri).to_owned()),
-        _ => None,
-    };
-    names.value.general_names.iter().map(uri).collect()
+
+    names
+        .value
+        .general_names
+        .iter()
+        .map(|name| match name {
+            GeneralName::URI(uri) => Some((*uri).to_owned()),
+            _ => None,
+        })
+        .collect()
 }
 
 /// A key pair that awaits its certificate.
@@ -161,6 +179,7 @@ impl KeyRequest {
         request.expect("a request of fixed form can be written").der().to_vec()
     }
 
+    /// Combines the key with the certificate that the CA issued for it.
     pub fn into_identity(self, issued: &Issued) -> Result<Identity, IdentityError> {
         let certificates = std::iter::once(&issued.certificate).chain(&issued.authorities);
         let certificates = certificates.map(|der| CertificateDer::from(der.0.clone())).collect();
@@ -177,7 +196,7 @@ impl fmt::Debug for KeyRequest {
 /// A private key, its certificate and the CAs that its holder trusts.
 #[derive(Clone)]
 pub struct Identity {
-    named: Named,
+    info: CertificateInfo,
     key: Arc<Zeroizing<Vec<u8>>>,
     certificate: CertificateDer<'static>,
     authorities: Vec<CertificateDer<'static>>,
@@ -190,26 +209,27 @@ pub enum IdentityError {
     Missing { path: PathBuf },
     #[error(transparent)]
     File(PrivateFileError),
-    #[error("{} is corrupt: {fault}; restore it, or remove it and join again", path.display())]
-    Damaged { path: PathBuf, fault: IdentityFault },
+    #[error("{} is corrupt: {cause}; restore it, or remove it and join again", path.display())]
+    Corrupt { path: PathBuf, cause: InvalidIdentity },
     #[error("the received certificate cannot be used: {0}")]
-    Issued(IdentityFault),
+    Issued(InvalidIdentity),
     #[error("the certificate of {peer} in {} expired {} hours ago; join again", path.display(), ago.as_secs() / 3600)]
     Expired { path: PathBuf, peer: Peer, ago: std::time::Duration },
-    #[error("{} belongs to cluster {found}, not to {wanted}; use a separate data directory for each cluster", path.display())]
-    OtherCluster { path: PathBuf, found: ClusterId, wanted: ClusterId },
+    #[error("{} belongs to cluster {found}, not to {expected}; use a separate data directory for each cluster", path.display())]
+    OtherCluster { path: PathBuf, found: ClusterId, expected: ClusterId },
 }
 
+/// The reason why a key and its certificates do not form an identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum IdentityFault {
+pub enum InvalidIdentity {
     #[error("it is not a PEM file with one private key and its certificates")]
-    Form,
+    Malformed,
     #[error("its certificate identifies neither a node nor a user")]
-    Names,
+    NoHolder,
     #[error("its key and its certificate do not match")]
-    Mismatch,
+    KeyMismatch,
     #[error("it contains no CA certificate")]
-    Authority,
+    MissingCa,
 }
 
 const FILE: &str = "identity.pem";
@@ -218,26 +238,28 @@ const CERTIFICATE_TAG: &str = "CERTIFICATE";
 
 impl Identity {
     /// `certificates` has the leaf certificate first, then the CAs.
-    fn new(key: Zeroizing<Vec<u8>>, certificates: Vec<CertificateDer<'static>>) -> Result<Identity, IdentityFault> {
+    fn new(key: Zeroizing<Vec<u8>>, certificates: Vec<CertificateDer<'static>>) -> Result<Identity, InvalidIdentity> {
         let mut certificates = certificates.into_iter();
-        let certificate = certificates.next().ok_or(IdentityFault::Form)?;
+        let certificate = certificates.next().ok_or(InvalidIdentity::Malformed)?;
         let authorities: Vec<_> = certificates.collect();
-        let named = named(&certificate).ok_or(IdentityFault::Names)?;
+        let info = certificate_info(&certificate).ok_or(InvalidIdentity::NoHolder)?;
         let pair = PrivatePkcs8KeyDer::from(key.as_slice());
-        let pair =
-            KeyPair::from_pkcs8_der_and_sign_algo(&pair, &PKCS_ECDSA_P256_SHA256).map_err(|_| IdentityFault::Form)?;
+        let pair = KeyPair::from_pkcs8_der_and_sign_algo(&pair, &PKCS_ECDSA_P256_SHA256)
+            .map_err(|_| InvalidIdentity::Malformed)?;
         if ca::fingerprint(&certificate) != Some(ca::fingerprint_of_key(&pair)) {
-            return Err(IdentityFault::Mismatch);
+            return Err(InvalidIdentity::KeyMismatch);
         }
-        if authorities.is_empty() || !authorities.iter().all(|one| ca::fingerprint(one).is_some()) {
-            return Err(IdentityFault::Authority);
+
+        if authorities.is_empty() || !authorities.iter().all(|ca_certificate| ca::fingerprint(ca_certificate).is_some())
+        {
+            return Err(InvalidIdentity::MissingCa);
         }
-        Ok(Identity { named, key: Arc::new(key), certificate, authorities })
+        Ok(Identity { info, key: Arc::new(key), certificate, authorities })
     }
 
-    /// Loads the identity that [`save`](Identity::save) wrote to the directory. If `wanted` is set, it must belong to
+    /// Loads the identity that [`save`](Identity::save) wrote to the directory. If `expected` is set, it must belong to
     /// that cluster.
-    pub fn load(directory: &Path, wanted: Option<ClusterId>, now: Timestamp) -> Result<Identity, IdentityError> {
+    pub fn load(directory: &Path, expected: Option<ClusterId>, now: Timestamp) -> Result<Identity, IdentityError> {
         let path = directory.join(FILE);
         let text = match file::read(&path) {
             Ok(text) => text,
@@ -246,12 +268,13 @@ impl Identity {
         };
         let identity = match Identity::parse(&text) {
             Ok(identity) => identity,
-            Err(fault) => return Err(IdentityError::Damaged { path, fault }),
+            Err(cause) => return Err(IdentityError::Corrupt { path, cause }),
         };
         let found = identity.cluster();
-        if let Some(wanted) = wanted.filter(|wanted| *wanted != found) {
-            return Err(IdentityError::OtherCluster { path, found, wanted });
+        if let Some(expected) = expected.filter(|expected| *expected != found) {
+            return Err(IdentityError::OtherCluster { path, found, expected });
         }
+
         if now >= identity.not_after() {
             let ago = now.since(identity.not_after());
             return Err(IdentityError::Expired { path, peer: identity.peer().clone(), ago });
@@ -269,43 +292,45 @@ impl Identity {
         file::replace(&directory.join(FILE), text.as_bytes()).map_err(IdentityError::File)
     }
 
-    fn parse(text: &[u8]) -> Result<Identity, IdentityFault> {
-        let (mut key, mut certificates) = (None, Vec::new());
-        for block in pem::parse_many(text).map_err(|_| IdentityFault::Form)? {
+    fn parse(text: &[u8]) -> Result<Identity, InvalidIdentity> {
+        let mut key = None;
+        let mut certificates = Vec::new();
+        for block in pem::parse_many(text).map_err(|_| InvalidIdentity::Malformed)? {
             match block.tag() {
                 KEY_TAG if key.is_none() => key = Some(Zeroizing::new(block.into_contents())),
                 CERTIFICATE_TAG => certificates.push(CertificateDer::from(block.into_contents())),
-                _ => return Err(IdentityFault::Form),
+                _ => return Err(InvalidIdentity::Malformed),
             }
         }
-        Identity::new(key.ok_or(IdentityFault::Form)?, certificates)
+
+        Identity::new(key.ok_or(InvalidIdentity::Malformed)?, certificates)
     }
 
     pub fn cluster(&self) -> ClusterId {
-        self.named.cluster
+        self.info.cluster
     }
 
     /// Whether this identity trusts the CA with this fingerprint, which the cluster's tokens contain.
     pub fn trusts(&self, authority: Fingerprint) -> bool {
-        self.authorities.iter().any(|one| ca::fingerprint(one) == Some(authority))
+        self.authorities.iter().any(|ca_certificate| ca::fingerprint(ca_certificate) == Some(authority))
     }
 
     /// The holder of the certificate.
     pub fn peer(&self) -> &Peer {
-        &self.named.peer
+        &self.info.peer
     }
 
     pub fn not_before(&self) -> Timestamp {
-        self.named.not_before
+        self.info.not_before
     }
 
     pub fn not_after(&self) -> Timestamp {
-        self.named.not_after
+        self.info.not_after
     }
 
     /// The renewal time: two thirds into the certificate's lifetime, so that a day without a leader is harmless.
     pub fn renew_at(&self) -> Timestamp {
-        let Named { not_before, not_after, .. } = self.named;
+        let CertificateInfo { not_before, not_after, .. } = self.info;
         not_before + not_after.since(not_before) * 2 / 3
     }
 
@@ -332,9 +357,9 @@ impl Identity {
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Identity")
-            .field("cluster", &self.named.cluster)
-            .field("peer", &self.named.peer)
-            .field("not_after", &self.named.not_after)
+            .field("cluster", &self.info.cluster)
+            .field("peer", &self.info.peer)
+            .field("not_after", &self.info.not_after)
             .finish_non_exhaustive()
     }
 }
@@ -357,13 +382,14 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_says_who_its_holder_is() {
+    fn a_certificate_identifies_its_holder() {
         let authority = Authority::create(ClusterId(7), NOW);
         let worker = node(&authority, 3, None);
         assert_eq!(worker.peer(), &Peer::Node { node: NodeId(3), raft: None });
         assert_eq!(worker.cluster(), ClusterId(7));
         assert_eq!(worker.not_after(), NOW + NODE_CERTIFICATE_LIFE);
         assert!(worker.renew_at() > NOW && worker.renew_at() < worker.not_after());
+
         let voter = node(&authority, 4, Some(9));
         assert_eq!(voter.peer(), &Peer::Node { node: NodeId(4), raft: Some(9) });
 
@@ -375,13 +401,14 @@ mod tests {
     }
 
     #[test]
-    fn the_authority_is_the_same_after_a_restart_and_signs_only_what_is_proven() {
+    fn the_ca_is_restored_after_a_restart_and_signs_only_valid_requests() {
         let authority = Authority::create(ClusterId(7), NOW);
-        let again = Authority::open(authority.certificate(), &authority.key()).unwrap();
-        assert_eq!((again.cluster(), again.fingerprint()), (ClusterId(7), authority.fingerprint()));
+        let reopened = Authority::open(authority.certificate(), &authority.key()).unwrap();
+        assert_eq!((reopened.cluster(), reopened.fingerprint()), (ClusterId(7), authority.fingerprint()));
+
         let other = Authority::create(ClusterId(7), NOW);
         assert!(matches!(Authority::open(authority.certificate(), &other.key()), Err(AuthorityError::Mismatch)));
-        assert!(matches!(Authority::open(b"", &other.key()), Err(AuthorityError::Damaged)));
+        assert!(matches!(Authority::open(b"", &other.key()), Err(AuthorityError::Corrupt)));
 
         let mut request = KeyRequest::generate().request();
         let last = request.len() - 1;
@@ -391,10 +418,10 @@ mod tests {
     }
 
     #[test]
-    fn the_certificate_of_the_http_api_stands_for_no_node() {
+    fn the_certificate_of_the_http_api_identifies_no_node() {
         let names = ["10.0.0.5", "::1", "orca.example.com", "not a name"].map(str::to_owned);
         let issued = Authority::create(ClusterId(7), NOW).issue_server(&names, NOW);
-        assert_eq!(named(&issued.chain[0]), None);
+        assert_eq!(certificate_info(&issued.chain[0]), None);
         let (_, parsed) = parse_x509_certificate(&issued.chain[0]).unwrap();
         assert_eq!(parsed.subject_alternative_name().unwrap().unwrap().value.general_names.len(), 3);
         let usage = parsed.extended_key_usage().unwrap().unwrap().value;
@@ -402,16 +429,18 @@ mod tests {
     }
 
     /// Corrupt input: random bytes, or the valid bytes modified and truncated.
-    fn damaged(sound: &'static [u8]) -> impl Strategy<Value = Vec<u8>> {
+    fn corrupted(valid: &'static [u8]) -> impl Strategy<Value = Vec<u8>> {
         let changes = prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4);
-        let changed = (changes, any::<prop::sample::Index>(), any::<bool>()).prop_map(|(changes, end, is_cut)| {
-            let mut bytes = sound.to_vec();
-            for (at, byte) in changes {
-                *at.get_mut(&mut bytes) = byte;
-            }
-            bytes.truncate(if is_cut { end.index(sound.len()) } else { sound.len() });
-            bytes
-        });
+        let changed =
+            (changes, any::<prop::sample::Index>(), any::<bool>()).prop_map(|(changes, end, is_truncated)| {
+                let mut bytes = valid.to_vec();
+                for (at, byte) in changes {
+                    *at.get_mut(&mut bytes) = byte;
+                }
+                bytes.truncate(if is_truncated { end.index(valid.len()) } else { valid.len() });
+                bytes
+            });
+
         prop_oneof![1 => prop::collection::vec(any::<u8>(), 0..200), 4 => changed]
     }
 
@@ -425,15 +454,15 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn only_a_key_that_is_proven_is_certified(request in damaged(&REQUEST)) {
+        fn a_corrupted_request_never_certifies_another_key(request in corrupted(&REQUEST)) {
             if let Ok(issued) = AUTHORITY.issue_node(&request, NodeId(1), Some(1), NOW) {
                 prop_assert_eq!(ca::fingerprint(&issued.certificate.0), ca::fingerprint(&ISSUED.certificate.0));
             }
         }
 
         #[test]
-        fn no_bytes_panic_as_a_certificate(certificate in damaged(&ISSUED.certificate.0)) {
-            let _ = named(&certificate);
+        fn parsing_a_corrupted_certificate_never_panics(certificate in corrupted(&ISSUED.certificate.0)) {
+            let _ = certificate_info(&certificate);
             let _ = ca::fingerprint(&certificate);
             let _ = Authority::open(&certificate, &AUTHORITY.key());
         }
@@ -444,15 +473,16 @@ mod tests {
         let authority = Authority::create(ClusterId(7), NOW);
         let issued = authority.issue_node(&KeyRequest::generate().request(), NodeId(1), None, NOW).unwrap();
         let error = KeyRequest::generate().into_identity(&issued).unwrap_err();
-        assert!(matches!(error, IdentityError::Issued(IdentityFault::Mismatch)));
+        assert!(matches!(error, IdentityError::Issued(InvalidIdentity::KeyMismatch)));
     }
 
     #[test]
-    fn an_identity_is_saved_and_loaded_and_every_fault_is_told() {
+    fn an_identity_is_saved_and_loaded_and_each_problem_is_reported() {
         use std::os::unix::fs::PermissionsExt as _;
+
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        let load = |wanted, now| Identity::load(path, wanted, now).map(|identity| identity.peer().clone());
+        let load = |expected, now| Identity::load(path, expected, now).map(|identity| identity.peer().clone());
         assert!(load(None, NOW).unwrap_err().to_string().contains("--data-dir"));
 
         let voter = node(&Authority::create(ClusterId(7), NOW), 4, Some(9));
@@ -465,18 +495,18 @@ mod tests {
         assert!(matches!(load(None, voter.not_after()), Err(IdentityError::Expired { .. })));
 
         let text = std::fs::read_to_string(path.join(FILE)).unwrap();
-        for cut in [0, 1, text.len() / 2, text.len() - 40] {
-            std::fs::write(path.join(FILE), &text[..cut]).unwrap();
-            assert!(matches!(load(None, NOW), Err(IdentityError::Damaged { .. })), "cut at {cut}");
+        for length in [0, 1, text.len() / 2, text.len() - 40] {
+            std::fs::write(path.join(FILE), &text[..length]).unwrap();
+            assert!(matches!(load(None, NOW), Err(IdentityError::Corrupt { .. })), "cut at {length}");
         }
     }
 
     #[test]
-    fn names_that_are_not_exactly_one_holder_name_nobody() {
+    fn uris_that_do_not_identify_exactly_one_holder_are_rejected() {
         let own = "spiffe://00000000000000000000000000000007";
         let other = "spiffe://00000000000000000000000000000008";
-        let read = |uris: &[&str]| Peer::from_uris(&uris.iter().map(|u| (*u).to_owned()).collect::<Vec<_>>());
-        assert!(read(&[&format!("{own}/node/n1"), &format!("{own}/raft/1")]).is_some());
+
+        assert!(Peer::from_uris(&[format!("{own}/node/n1"), format!("{own}/raft/1")]).is_some());
         for uris in [
             vec![],
             vec![format!("{own}/raft/1")],
@@ -488,7 +518,7 @@ mod tests {
             vec![format!("{own}/admin/1")],
             vec!["https://example.com/node/n1".to_owned()],
         ] {
-            assert_eq!(read(&uris.iter().map(String::as_str).collect::<Vec<_>>()), None, "{uris:?}");
+            assert_eq!(Peer::from_uris(&uris), None, "{uris:?}");
         }
     }
 }

@@ -26,7 +26,7 @@ mod code {
     pub const CANCELLED: VarInt = VarInt::from_u32(1);
     pub const MALFORMED: VarInt = VarInt::from_u32(2);
     pub const PANICKED: VarInt = VarInt::from_u32(3);
-    pub const CROWDED: VarInt = VarInt::from_u32(4);
+    pub const BUFFER_LIMIT: VarInt = VarInt::from_u32(4);
 }
 
 /// The flow control windows of a stream and of a connection. A Raft snapshot or a module fills the stream window.
@@ -38,14 +38,14 @@ const READ_LENGTH: usize = 64 * 1024;
 
 /// Maximum buffered bytes of partial messages across all streams of a connection. With up to a thousand messages of 16
 /// MiB each, one faulty node could otherwise exhaust the leader's memory.
-const HELD_MAX: usize = 4 * codec::MESSAGE_LENGTH_MAX;
+const BUFFERED_BYTES_MAX: usize = 4 * codec::MESSAGE_LENGTH_MAX;
 
 /// How long the peer may read nothing while data is pending. Its reader then counts as stuck, and the buffered data is
-/// released. See [`Stream::may_rest`] for readers that may pause.
-const STALL: Duration = Duration::from_secs(30);
+/// released. See [`Stream::allow_long_pauses`] for readers that may pause.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The stall timeout for readers that may pause: a user's pager can stay open overnight.
-const REST_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const LONG_PAUSE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
@@ -89,7 +89,7 @@ impl From<ConnectionError> for StreamError {
 impl From<ReadError> for StreamError {
     fn from(error: ReadError) -> StreamError {
         match error {
-            ReadError::Reset(why) => broken_off(why),
+            ReadError::Reset(code) => error_from_reset_code(code),
             ReadError::ConnectionLost(error) => error.into(),
             ReadError::ClosedStream | ReadError::IllegalOrderedRead | ReadError::ZeroRttRejected => {
                 StreamError::Cancelled
@@ -101,7 +101,7 @@ impl From<ReadError> for StreamError {
 impl From<WriteError> for StreamError {
     fn from(error: WriteError) -> StreamError {
         match error {
-            WriteError::Stopped(why) => broken_off(why),
+            WriteError::Stopped(code) => error_from_reset_code(code),
             WriteError::ConnectionLost(error) => error.into(),
             WriteError::ClosedStream | WriteError::ZeroRttRejected => StreamError::Cancelled,
         }
@@ -117,66 +117,73 @@ pub enum RelayError {
     To(#[source] StreamError),
 }
 
-fn broken_off(why: VarInt) -> StreamError {
-    match why {
+fn error_from_reset_code(error_code: VarInt) -> StreamError {
+    match error_code {
         code::MALFORMED => StreamError::NotUnderstood,
         code::PANICKED => StreamError::Panicked,
-        code::CROWDED => StreamError::Crowded,
+        code::BUFFER_LIMIT => StreamError::Crowded,
         _ => StreamError::Cancelled,
     }
 }
 
 /// State shared by all streams of a connection.
 #[derive(Debug)]
-pub(crate) struct Account {
+pub(crate) struct SharedStreamState {
     connection: quinn::Connection,
     /// Whether all streams of the connection share a window.
-    has_window: bool,
+    has_shared_window: bool,
     /// Streams reset because the peer sent invalid data.
-    faults: AtomicU64,
+    malformed_count: AtomicU64,
     /// Buffered bytes of partial frames.
-    held: AtomicUsize,
-    /// Streams whose window is not taken from the connection's.
-    rooms: Mutex<u32>,
+    buffered_bytes: AtomicUsize,
+    /// The number of streams whose window is added to the connection's window.
+    extra_windows: Mutex<u32>,
 }
 
-impl Account {
-    pub fn of(connection: &quinn::Connection, plane: Plane) -> Arc<Account> {
-        let (connection, has_window) = (connection.clone(), plane != Plane::Mesh);
-        let (faults, held, rooms) = Default::default();
-        Arc::new(Account { connection, has_window, faults, held, rooms })
+impl SharedStreamState {
+    pub fn new(connection: &quinn::Connection, plane: Plane) -> Arc<SharedStreamState> {
+        let connection = connection.clone();
+        let has_shared_window = plane != Plane::Mesh;
+
+        Arc::new(SharedStreamState {
+            connection,
+            has_shared_window,
+            malformed_count: AtomicU64::new(0),
+            buffered_bytes: AtomicUsize::new(0),
+            extra_windows: Mutex::new(0),
+        })
     }
 
-    pub fn fault_count(&self) -> u64 {
-        self.faults.load(Ordering::Relaxed)
+    pub fn malformed_stream_count(&self) -> u64 {
+        self.malformed_count.load(Ordering::Relaxed)
     }
 
-    fn change_rooms(&self, change: impl FnOnce(u32) -> u32) {
-        if !self.has_window {
+    fn update_extra_windows(&self, change: impl FnOnce(u32) -> u32) {
+        if !self.has_shared_window {
             return;
         }
         // Poisoning cannot corrupt the count. The lock is held until the window is set, so that updates apply in order.
-        let mut rooms = self.rooms.lock().unwrap_or_else(PoisonError::into_inner);
-        *rooms = change(*rooms);
-        let window = CONNECTION_WINDOW.saturating_add(rooms.saturating_mul(STREAM_WINDOW));
+        let mut extra_windows = self.extra_windows.lock().unwrap_or_else(PoisonError::into_inner);
+        *extra_windows = change(*extra_windows);
+        let window = CONNECTION_WINDOW.saturating_add(extra_windows.saturating_mul(STREAM_WINDOW));
         self.connection.set_receive_window(VarInt::from_u32(window));
     }
 }
 
 /// Adds one stream's window to the connection's window until dropped.
 #[derive(Debug)]
-struct Room(Arc<Account>);
+struct ExtraWindow(Arc<SharedStreamState>);
 
-impl Room {
-    fn take(account: &Arc<Account>) -> Room {
-        account.change_rooms(|rooms| rooms + 1);
-        Room(Arc::clone(account))
+impl ExtraWindow {
+    fn new(shared_state: &Arc<SharedStreamState>) -> ExtraWindow {
+        shared_state.update_extra_windows(|extra_windows| extra_windows + 1);
+        ExtraWindow(Arc::clone(shared_state))
     }
 }
 
-impl Drop for Room {
+impl Drop for ExtraWindow {
     fn drop(&mut self) {
-        self.0.change_rooms(|rooms| rooms - 1);
+        self.0.update_extra_windows(|extra_windows| extra_windows - 1);
     }
 }
 
@@ -187,6 +194,7 @@ pub enum Item<T> {
     Bytes(Bytes),
 }
 
+/// Both directions of a stream. The halves can be moved to separate tasks.
 #[derive(Debug)]
 pub struct Stream {
     pub sender: Sender,
@@ -194,18 +202,30 @@ pub struct Stream {
 }
 
 impl Stream {
-    pub(crate) fn new(send: quinn::SendStream, receive: quinn::RecvStream, account: Arc<Account>) -> Stream {
-        let sender = Sender { stream: send, pending: BytesMut::new(), stall: STALL, done: false };
+    pub(crate) fn new(
+        send: quinn::SendStream,
+        receive: quinn::RecvStream,
+        shared_state: Arc<SharedStreamState>,
+    ) -> Stream {
+        let sender = Sender { stream: send, pending: BytesMut::new(), stall_timeout: STALL_TIMEOUT, is_closed: false };
         let decoder = Decoder::default();
-        let receiver = Receiver { stream: receive, decoder, account, held: 0, room: None, done: false };
+        let receiver = Receiver {
+            stream: receive,
+            decoder,
+            shared_state,
+            buffered_bytes: 0,
+            extra_window: None,
+            is_closed: false,
+        };
+
         Stream { sender, receiver }
     }
 
     /// Allows the local or remote reader to pause for as long as a user may be away. The stream does not count as
     /// stuck, and its unread data does not reduce the window of the connection's other streams.
     pub fn may_rest(&mut self) {
-        self.sender.stall = REST_MAX;
-        self.receiver.room.get_or_insert_with(|| Room::take(&self.receiver.account));
+        self.sender.stall_timeout = LONG_PAUSE_TIMEOUT;
+        self.receiver.extra_window.get_or_insert_with(|| ExtraWindow::new(&self.receiver.shared_state));
     }
 
     pub async fn send<T: Serialize>(&mut self, message: &T) -> Result<(), StreamError> {
@@ -216,7 +236,7 @@ impl Stream {
         self.sender.send_bytes(bytes).await
     }
 
-    /// Nothing more will be sent.
+    /// Closes the sending direction after all pending data.
     pub async fn finish(&mut self) -> Result<(), StreamError> {
         self.sender.finish().await
     }
@@ -224,7 +244,7 @@ impl Stream {
     /// The next message; `None` when the other side has finished.
     pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, StreamError> {
         let next = self.receiver.next().await;
-        self.break_off_after(next)
+        self.abort_on_invalid_data(next)
     }
 
     /// Reads a required message; its absence is an error.
@@ -237,19 +257,19 @@ impl Stream {
 
     pub async fn next_bytes(&mut self) -> Result<Option<Bytes>, StreamError> {
         let next = self.receiver.next_bytes().await;
-        self.break_off_after(next)
+        self.abort_on_invalid_data(next)
     }
 
     pub async fn next_item<T: DeserializeOwned>(&mut self) -> Result<Option<Item<T>>, StreamError> {
         let next = self.receiver.next_item().await;
-        self.break_off_after(next)
+        self.abort_on_invalid_data(next)
     }
 
-    /// Forwards one direction of another stream frame by frame without decoding, including its end. `any` becomes true
-    /// with the first frame.
-    pub async fn pass_on(from: &mut Receiver, to: &mut Sender, any: &mut bool) -> Result<(), RelayError> {
+    /// Forwards one direction of another stream frame by frame without decoding, including its end. `has_relayed`
+    /// becomes true with the first frame.
+    pub async fn pass_on(from: &mut Receiver, to: &mut Sender, has_relayed: &mut bool) -> Result<(), RelayError> {
         while let Some(frame) = from.next_frame().await.map_err(RelayError::From)? {
-            *any = true;
+            *has_relayed = true;
             to.send_frame(&frame).await.map_err(RelayError::To)?;
         }
         to.finish().await.map_err(RelayError::To)
@@ -267,24 +287,25 @@ impl Stream {
     }
 
     /// Invalid data in one direction also resets the other, because the peer could not interpret the response.
-    fn break_off_after<T>(&mut self, next: Result<T, StreamError>) -> Result<T, StreamError> {
+    fn abort_on_invalid_data<T>(&mut self, next: Result<T, StreamError>) -> Result<T, StreamError> {
         if matches!(next, Err(StreamError::Malformed(_) | StreamError::Unexpected { .. })) {
-            self.sender.break_off(code::MALFORMED);
+            self.sender.abort(code::MALFORMED);
         }
         if matches!(next, Err(StreamError::Crowded)) {
-            self.sender.break_off(code::CROWDED);
+            self.sender.abort(code::BUFFER_LIMIT);
         }
         next
     }
 }
 
+/// The sending half of a [`Stream`].
 #[derive(Debug)]
 pub struct Sender {
     stream: quinn::SendStream,
     /// Encoded bytes that QUIC has not accepted yet, left by a cancelled send.
     pending: BytesMut,
-    stall: Duration,
-    done: bool,
+    stall_timeout: Duration,
+    is_closed: bool,
 }
 
 impl Sender {
@@ -312,13 +333,13 @@ impl Sender {
 
     pub async fn finish(&mut self) -> Result<(), StreamError> {
         self.flush().await?;
-        self.done = true;
+        self.is_closed = true;
         self.stream.finish().map_err(|_| StreamError::Cancelled)
     }
 
     /// Sets how long the peer may read nothing.
-    pub fn set_stall(&mut self, stall: Duration) {
-        self.stall = stall;
+    pub fn set_stall(&mut self, stall_timeout: Duration) {
+        self.stall_timeout = stall_timeout;
     }
 
     /// See [`Stream::closed`].
@@ -332,18 +353,18 @@ impl Sender {
 
     async fn flush(&mut self) -> Result<(), StreamError> {
         while !self.pending.is_empty() {
-            let written = timeout(self.stall, self.stream.write(&self.pending)).await;
-            let length = written.map_err(|_| StreamError::Stalled(self.stall))??;
+            let written = timeout(self.stall_timeout, self.stream.write(&self.pending)).await;
+            let length = written.map_err(|_| StreamError::Stalled(self.stall_timeout))??;
             self.pending.advance(length);
         }
         Ok(())
     }
 
-    fn break_off(&mut self, why: VarInt) {
-        if !self.done {
-            self.done = true;
+    fn abort(&mut self, error_code: VarInt) {
+        if !self.is_closed {
+            self.is_closed = true;
             // The stream may already be closed.
-            let _ = self.stream.reset(why);
+            let _ = self.stream.reset(error_code);
         }
     }
 }
@@ -351,19 +372,20 @@ impl Sender {
 impl Drop for Sender {
     fn drop(&mut self) {
         // Otherwise QUIC would treat the drop as a clean finish, and a partial response would appear complete.
-        self.break_off(if std::thread::panicking() { code::PANICKED } else { code::CANCELLED });
+        self.abort(if std::thread::panicking() { code::PANICKED } else { code::CANCELLED });
     }
 }
 
+/// The receiving half of a [`Stream`].
 #[derive(Debug)]
 pub struct Receiver {
     stream: quinn::RecvStream,
     decoder: Decoder,
-    account: Arc<Account>,
-    /// This stream's part of [`Account::held`].
-    held: usize,
-    room: Option<Room>,
-    done: bool,
+    shared_state: Arc<SharedStreamState>,
+    /// This stream's part of [`SharedStreamState::buffered_bytes`].
+    buffered_bytes: usize,
+    extra_window: Option<ExtraWindow>,
+    is_closed: bool,
 }
 
 impl Receiver {
@@ -395,62 +417,66 @@ impl Receiver {
     async fn next_frame(&mut self) -> Result<Option<Frame>, StreamError> {
         loop {
             let frame = self.decoder.frame();
-            self.settle()?;
+            self.update_buffered_bytes()?;
             match frame {
                 Ok(Some(frame)) => return Ok(Some(frame)),
                 Ok(None) => {}
-                Err(fault) => return Err(self.malformed(fault)),
+                Err(error) => return Err(self.malformed(error)),
             }
-            if self.done {
+
+            if self.is_closed {
                 return Ok(None);
             }
+
             match self.stream.read_chunk(READ_LENGTH, true).await? {
                 Some(chunk) => self.decoder.push(&chunk.bytes),
                 None => {
-                    self.done = true;
-                    self.decoder.end().map_err(|fault| self.malformed(fault))?;
+                    self.is_closed = true;
+                    self.decoder.end().map_err(|error| self.malformed(error))?;
                 }
             }
         }
     }
 
     fn decode<T: DeserializeOwned>(&mut self, body: &[u8]) -> Result<T, StreamError> {
-        codec::decode(body).map_err(|fault| self.malformed(fault))
+        codec::decode(body).map_err(|error| self.malformed(error))
     }
 
-    fn malformed(&mut self, fault: FrameError) -> StreamError {
+    fn malformed(&mut self, error: FrameError) -> StreamError {
         self.stop_reading();
-        StreamError::Malformed(fault)
+        StreamError::Malformed(error)
     }
 
-    fn unexpected(&mut self, got: &'static str, wanted: &'static str) -> StreamError {
+    fn unexpected(&mut self, got: &'static str, expected: &'static str) -> StreamError {
         self.stop_reading();
-        StreamError::Unexpected { got, wanted }
+        StreamError::Unexpected { got, wanted: expected }
     }
 
     fn stop_reading(&mut self) {
-        self.account.faults.fetch_add(1, Ordering::Relaxed);
-        self.break_off(code::MALFORMED);
+        self.shared_state.malformed_count.fetch_add(1, Ordering::Relaxed);
+        self.abort(code::MALFORMED);
     }
 
-    fn break_off(&mut self, why: VarInt) {
+    fn abort(&mut self, error_code: VarInt) {
         self.decoder = Decoder::default();
-        self.account.held.fetch_sub(std::mem::take(&mut self.held), Ordering::Relaxed);
-        if !self.done {
-            self.done = true;
+        self.shared_state.buffered_bytes.fetch_sub(std::mem::take(&mut self.buffered_bytes), Ordering::Relaxed);
+        if !self.is_closed {
+            self.is_closed = true;
             // The stream may already be finished.
-            let _ = self.stream.stop(why);
+            let _ = self.stream.stop(error_code);
         }
     }
 
-    /// Updates the account with the number of bytes buffered in the decoder.
-    fn settle(&mut self) -> Result<(), StreamError> {
-        let (before, now) = (self.held, self.decoder.held());
-        self.held = now;
-        self.account.held.fetch_add(now, Ordering::Relaxed);
-        let total = self.account.held.fetch_sub(before, Ordering::Relaxed) - before;
-        if now > before && total > HELD_MAX {
-            self.break_off(code::CROWDED);
+    /// Updates the connection's total with the number of bytes buffered in the decoder.
+    fn update_buffered_bytes(&mut self) -> Result<(), StreamError> {
+        let before = self.buffered_bytes;
+        let after = self.decoder.held();
+        self.buffered_bytes = after;
+        self.shared_state.buffered_bytes.fetch_add(after, Ordering::Relaxed);
+
+        let total = self.shared_state.buffered_bytes.fetch_sub(before, Ordering::Relaxed) - before;
+        if after > before && total > BUFFERED_BYTES_MAX {
+            self.abort(code::BUFFER_LIMIT);
             return Err(StreamError::Crowded);
         }
         Ok(())
@@ -459,6 +485,6 @@ impl Receiver {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        self.break_off(code::CANCELLED);
+        self.abort(code::CANCELLED);
     }
 }

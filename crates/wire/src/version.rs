@@ -11,8 +11,8 @@ use orca_model::version::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 /// The newest and oldest protocol versions that this binary supports.
-const NEWEST: u32 = 1;
-const OLDEST: u32 = 1;
+const PROTOCOL_NEWEST: u32 = 1;
+const PROTOCOL_OLDEST: u32 = 1;
 
 /// The feature of a server that understands [`Restarting`](crate::message::agent::AgentRequest::Restarting).
 pub const RESTART_NOTICE: &str = "restart-notice";
@@ -36,19 +36,23 @@ impl Hello {
     pub fn own() -> Hello {
         Hello {
             software: format!("orca {}", env!("CARGO_PKG_VERSION")),
-            oldest: OLDEST,
-            newest: NEWEST,
-            features: FEATURES.iter().map(|&name| name.to_owned()).chain(later_versions().map(feature)).collect(),
+            oldest: PROTOCOL_OLDEST,
+            newest: PROTOCOL_NEWEST,
+            features: FEATURES
+                .iter()
+                .map(|&name| name.to_owned())
+                .chain(advertised_cluster_versions().map(feature_name))
+                .collect(),
         }
     }
 
     /// Negotiates the common version and features. Both sides compute the same result.
-    pub fn agree(&self, other: &Hello) -> Result<Agreed, Incompatible> {
+    pub fn negotiate(&self, other: &Hello) -> Result<Negotiated, Incompatible> {
         let version = self.newest.min(other.newest);
         if version < self.oldest.max(other.oldest) {
-            return Err(Incompatible { here: self.clone(), there: other.clone() });
+            return Err(Incompatible { local: self.clone(), remote: other.clone() });
         }
-        Ok(Agreed { version, features: self.features.intersection(&other.features).cloned().collect() })
+        Ok(Negotiated { version, features: self.features.intersection(&other.features).cloned().collect() })
     }
 }
 
@@ -58,45 +62,48 @@ impl fmt::Display for Hello {
     }
 }
 
+/// The protocol version and the features that both sides support.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Agreed {
+pub struct Negotiated {
     pub version: u32,
     pub features: BTreeSet<String>,
 }
 
-impl Agreed {
+impl Negotiated {
     /// The newest cluster version that both sides support.
     pub fn cluster_version(&self) -> ClusterVersion {
-        later_versions().rfind(|version| self.features.contains(&feature(*version))).unwrap_or(ClusterVersion::V1)
+        advertised_cluster_versions()
+            .rfind(|version| self.features.contains(&feature_name(*version)))
+            .unwrap_or(ClusterVersion::V1)
     }
 }
 
 /// The cluster versions that this binary supports, except the first, whose releases advertise no feature.
-fn later_versions() -> impl DoubleEndedIterator<Item = ClusterVersion> {
+fn advertised_cluster_versions() -> impl DoubleEndedIterator<Item = ClusterVersion> {
     (ClusterVersion::V2.0..=ClusterVersion::NEWEST.0).map(ClusterVersion)
 }
 
-fn feature(version: ClusterVersion) -> String {
+fn feature_name(version: ClusterVersion) -> String {
     format!("cluster-version-{version}")
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("this is {here}, the peer is {there}, and they have no protocol version in common; update the older one")]
+#[error("this is {local}, the peer is {remote}, and they have no protocol version in common; update the older one")]
 pub struct Incompatible {
-    pub here: Hello,
-    pub there: Hello,
+    pub local: Hello,
+    pub remote: Hello,
 }
 
 /// The first message on every connection, from the side that dialed.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Opening {
     pub hello: Hello,
-    /// Instead of a certificate, on the client plane.
+    /// The token that a caller on the client plane presents instead of a certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<PresentedToken>,
 }
 
-/// A token without its fingerprint. No `Debug`: the secret is in it.
+/// A token without its fingerprint. It does not implement `Debug`, because it contains the secret.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PresentedToken {
     pub id: String,
@@ -116,37 +123,38 @@ pub(crate) struct HelloResponse {
 mod tests {
     use super::*;
 
-    fn speaks(oldest: u32, newest: u32, features: &[&str]) -> Hello {
+    fn hello(oldest: u32, newest: u32, features: &[&str]) -> Hello {
         let features = features.iter().map(|&name| name.to_owned()).collect();
         Hello { software: format!("orca 0.{newest}"), oldest, newest, features }
     }
 
     #[test]
-    fn the_newest_version_both_know_is_spoken() {
-        let (a, b) = (speaks(1, 3, &["x", "y"]), speaks(2, 5, &["y", "z"]));
-        let agreed = a.agree(&b).unwrap();
-        assert_eq!((agreed.version, agreed.features), (3, BTreeSet::from(["y".to_owned()])));
-        assert_eq!(a.agree(&b), b.agree(&a));
+    fn the_newest_common_version_is_selected() {
+        let older = hello(1, 3, &["x", "y"]);
+        let newer = hello(2, 5, &["y", "z"]);
+        let negotiated = older.negotiate(&newer).unwrap();
+        assert_eq!((negotiated.version, negotiated.features), (3, BTreeSet::from(["y".to_owned()])));
+        assert_eq!(older.negotiate(&newer), newer.negotiate(&older));
     }
 
     #[test]
-    fn releases_too_far_apart_part_and_the_message_names_both() {
-        let text = speaks(1, 2, &[]).agree(&speaks(3, 4, &[])).unwrap_err().to_string();
+    fn incompatible_releases_fail_with_an_error_that_names_both() {
+        let text = hello(1, 2, &[]).negotiate(&hello(3, 4, &[])).unwrap_err().to_string();
         assert!(text.contains("orca 0.2 (protocol 1 to 2)") && text.contains("orca 0.4 (protocol 3 to 4)"), "{text}");
     }
 
     #[test]
     fn the_cluster_version_of_a_connection_is_the_newest_that_both_sides_support() {
-        let with = |other: &Hello| Hello::own().agree(other).unwrap().cluster_version();
-        assert_eq!(with(&speaks(1, 1, &[])), ClusterVersion::V1);
-        assert_eq!(with(&Hello::own()), ClusterVersion::NEWEST);
-        assert_eq!(with(&speaks(1, 1, &["cluster-version-2", "cluster-version-200"])), ClusterVersion::V2);
+        let version_with = |other: &Hello| Hello::own().negotiate(other).unwrap().cluster_version();
+        assert_eq!(version_with(&hello(1, 1, &[])), ClusterVersion::V1);
+        assert_eq!(version_with(&Hello::own()), ClusterVersion::NEWEST);
+        assert_eq!(version_with(&hello(1, 1, &["cluster-version-2", "cluster-version-200"])), ClusterVersion::V2);
     }
 
     #[test]
-    fn a_hello_from_the_future_is_read() {
+    fn a_hello_with_unknown_fields_is_accepted() {
         let text = r#"{"hello":{"software":"orca 9","oldest":1,"newest":9,"mood":"good"},"extra":[]}"#;
         let opening: Opening = serde_json::from_str(text).unwrap();
-        assert_eq!(Hello::own().agree(&opening.hello).unwrap().version, NEWEST);
+        assert_eq!(Hello::own().negotiate(&opening.hello).unwrap().version, PROTOCOL_NEWEST);
     }
 }

@@ -20,12 +20,12 @@ use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 fn now() -> Timestamp {
-    let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
-    Timestamp(since_1970.as_millis() as u64)
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
+    Timestamp(since_epoch.as_millis() as u64)
 }
 
 fn authority() -> Authority {
@@ -59,13 +59,13 @@ async fn dial(
     access: Access,
     address: SocketAddr,
     plane: Plane,
-    wanted: ExpectedPeer,
+    expected: ExpectedPeer,
 ) -> Result<Connection, DialError> {
-    Endpoint::client(access).unwrap().dial(address, plane, wanted).await
+    Endpoint::client(access).unwrap().dial(address, plane, expected).await
 }
 
 /// Both ends of one connection on the agent plane, and the two endpoints to keep alive.
-async fn pair() -> (Connection, Connection, (Endpoint, Endpoint, Listener)) {
+async fn connected_pair() -> (Connection, Connection, (Endpoint, Endpoint, Listener)) {
     let authority = authority();
     let (server, mut listener, address) = server(node(&authority, 1, Some(1)));
     let client = Endpoint::client(Access::Certificate(node(&authority, 2, None))).unwrap();
@@ -75,23 +75,23 @@ async fn pair() -> (Connection, Connection, (Endpoint, Endpoint, Listener)) {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-enum Ask {
+enum TestRequest {
     Double(u64),
     Count(u64),
     Echo,
-    Silence,
+    NeverRespond,
     Flood,
     Panic,
 }
 
 /// The number of 64 KiB chunks that almost fill a stream's window. Twice as many exceed it.
-const ALMOST_FULL: usize = 15;
-const PIECE: usize = 64 << 10;
+const CHUNKS_PER_WINDOW: usize = 15;
+const CHUNK_BYTES: usize = 64 << 10;
 
-async fn answer(ask: Ask, mut stream: Stream, seen: mpsc::UnboundedSender<&'static str>) {
-    match ask {
-        Ask::Double(number) => stream.answer(&(number * 2)).await.unwrap(),
-        Ask::Count(to) => {
+async fn handle_request(request: TestRequest, mut stream: Stream, events: mpsc::UnboundedSender<&'static str>) {
+    match request {
+        TestRequest::Double(number) => stream.answer(&(number * 2)).await.unwrap(),
+        TestRequest::Count(to) => {
             for number in 0..to {
                 if stream.send(&number).await.is_err() {
                     return;
@@ -99,7 +99,7 @@ async fn answer(ask: Ask, mut stream: Stream, seen: mpsc::UnboundedSender<&'stat
             }
             stream.finish().await.unwrap();
         }
-        Ask::Echo => {
+        TestRequest::Echo => {
             while let Some(item) = stream.next_item::<String>().await.unwrap() {
                 match item {
                     Item::Message(text) => stream.send(&text).await.unwrap(),
@@ -108,83 +108,94 @@ async fn answer(ask: Ask, mut stream: Stream, seen: mpsc::UnboundedSender<&'stat
             }
             stream.finish().await.unwrap();
         }
-        Ask::Silence => {
-            seen.send("began").unwrap();
+        TestRequest::NeverRespond => {
+            events.send("began").unwrap();
             stream.closed().await;
-            seen.send("closed").unwrap();
+            events.send("closed").unwrap();
         }
-        Ask::Flood => {
+        TestRequest::Flood => {
             stream.sender.set_stall(Duration::from_millis(1));
             stream.may_rest();
-            for piece in 0..2 * ALMOST_FULL {
-                stream.send_bytes(&[0; PIECE]).await.unwrap();
-                if piece + 1 == ALMOST_FULL {
-                    seen.send("almost full").unwrap();
+            for chunk in 0..2 * CHUNKS_PER_WINDOW {
+                stream.send_bytes(&[0; CHUNK_BYTES]).await.unwrap();
+                if chunk + 1 == CHUNKS_PER_WINDOW {
+                    events.send("almost full").unwrap();
                 }
             }
             stream.finish().await.unwrap();
         }
-        Ask::Panic => panic!("as asked"),
+        TestRequest::Panic => panic!("as asked"),
     }
 }
 
-/// A connection whose peer serves [`Ask`]s.
-struct Served {
+/// A connection whose peer serves [`TestRequest`]s.
+struct ServedConnection {
     connection: Connection,
-    seen: mpsc::UnboundedReceiver<&'static str>,
+    events: mpsc::UnboundedReceiver<&'static str>,
     accepted: Connection,
     _endpoints: (Endpoint, Endpoint, Listener),
 }
 
-async fn served() -> Served {
-    let (connection, accepted, _endpoints) = pair().await;
-    let (tell, seen) = mpsc::unbounded_channel();
+async fn served() -> ServedConnection {
+    let (connection, accepted, _endpoints) = connected_pair().await;
+    let (event_sender, events) = mpsc::unbounded_channel();
     let serving = accepted.clone();
-    tokio::spawn(async move { serving.serve(move |ask, stream| answer(ask, stream, tell.clone())).await });
-    Served { connection, seen, accepted, _endpoints }
+    tokio::spawn(async move {
+        serving.serve(move |request, stream| handle_request(request, stream, event_sender.clone())).await
+    });
+    ServedConnection { connection, events, accepted, _endpoints }
 }
 
 #[tokio::test]
-async fn a_request_is_answered_and_both_sides_know_each_other() {
+async fn a_request_gets_a_response_and_both_sides_are_authenticated() {
     let served = served().await;
     assert_eq!(served.connection.peer(), &Peer::Node { node: NodeId(1), raft: Some(1) });
     assert_eq!(served.accepted.peer(), &Peer::Node { node: NodeId(2), raft: None });
     assert_eq!(served.accepted.plane(), Plane::Agent);
-    let answer: u64 = served.connection.request(&Ask::Double(21), SOON).await.unwrap();
-    assert_eq!(answer, 42);
+    let response: u64 = served.connection.request(&TestRequest::Double(21), TIMEOUT).await.unwrap();
+    assert_eq!(response, 42);
 }
 
 #[tokio::test]
 async fn every_certificate_opens_its_own_planes_only() {
     let authority = authority();
-    let stranger = Authority::create(ClusterId(7), now());
+    let other_ca = Authority::create(ClusterId(7), now());
     let token = Token::create(authority.fingerprint());
-    let week = Duration::from_secs(8 * 24 * 3600);
+    let past_lifetime = Duration::from_secs(8 * 24 * 3600);
     let (_server, _listener, address) = server(node(&authority, 1, Some(1)));
 
-    let holders = [
+    let credentials = [
         ("worker", Access::Certificate(node(&authority, 2, None)), vec![Plane::Agent]),
         ("voter", Access::Certificate(node(&authority, 3, Some(3))), vec![Plane::Peer, Plane::Agent]),
         ("user", Access::Certificate(user(&authority)), vec![Plane::Client]),
         ("token", Access::Token(token), vec![Plane::Client]),
-        ("expired voter", Access::Certificate(node_at(&authority, 4, Some(4), now() - week)), vec![Plane::Agent]),
-        ("expired agent of another authority", Access::Certificate(node_at(&stranger, 6, None, now() - week)), vec![]),
-        ("voter of another authority", Access::Certificate(node(&stranger, 5, Some(5))), vec![]),
-        ("token of another authority", Access::Token(Token::create(stranger.fingerprint())), vec![]),
+        (
+            "expired voter",
+            Access::Certificate(node_at(&authority, 4, Some(4), now() - past_lifetime)),
+            vec![Plane::Agent],
+        ),
+        (
+            "expired agent of another authority",
+            Access::Certificate(node_at(&other_ca, 6, None, now() - past_lifetime)),
+            vec![],
+        ),
+        ("voter of another authority", Access::Certificate(node(&other_ca, 5, Some(5))), vec![]),
+        ("token of another authority", Access::Token(Token::create(other_ca.fingerprint())), vec![]),
     ];
-    for (name, access, opens) in holders {
+
+    for (name, access, allowed_planes) in credentials {
         for plane in Plane::ALL {
             let dialed = dial(access.clone(), address, plane, ExpectedPeer::Anyone).await;
-            assert_eq!(dialed.is_ok(), opens.contains(&plane), "{name} on the {plane} plane: {dialed:?}");
+            assert_eq!(dialed.is_ok(), allowed_planes.contains(&plane), "{name} on the {plane} plane: {dialed:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_server_whose_certificate_has_ended_is_not_trusted() {
+async fn a_server_with_an_expired_certificate_is_not_trusted() {
     let authority = authority();
-    let week = Duration::from_secs(8 * 24 * 3600);
-    let (_server, _listener, address) = server(node_at(&authority, 1, Some(1), now() - week));
+    let past_lifetime = Duration::from_secs(8 * 24 * 3600);
+    let (_server, _listener, address) = server(node_at(&authority, 1, Some(1), now() - past_lifetime));
     let token = Access::Token(Token::create(authority.fingerprint()));
     for access in [token, Access::Certificate(user(&authority))] {
         let error = dial(access, address, Plane::Client, ExpectedPeer::Anyone).await.unwrap_err();
@@ -193,10 +204,10 @@ async fn a_server_whose_certificate_has_ended_is_not_trusted() {
 }
 
 #[tokio::test]
-async fn only_the_owner_admits_a_token_and_its_reason_is_told() {
+async fn the_admission_policy_decides_on_a_token_and_its_reason_reaches_the_client() {
     let authority = authority();
-    let good = Token::create(authority.fingerprint());
-    let hash = good.secret.hash();
+    let valid = Token::create(authority.fingerprint());
+    let hash = valid.secret.hash();
     let admit = move |caller: &Caller<'_>| match caller.token {
         Some((_, secret)) if secret.matches(&hash) => Ok(()),
         _ => Err(Rejection::Denied("the token is used up; ask for another".to_owned())),
@@ -204,10 +215,10 @@ async fn only_the_owner_admits_a_token_and_its_reason_is_told() {
     let (server, mut listener) = Endpoint::server(ANY_PORT, node(&authority, 1, Some(1)), admit).unwrap();
     let address = server.local_address().unwrap();
 
-    let connection = dial(Access::Token(good.clone()), address, Plane::Client, ExpectedPeer::Anyone).await.unwrap();
+    let connection = dial(Access::Token(valid.clone()), address, Plane::Client, ExpectedPeer::Anyone).await.unwrap();
     assert!(!connection.is_closed());
     let accepted = listener.accept().await.unwrap();
-    assert_eq!((accepted.peer(), accepted.token()), (&Peer::Anonymous, Some(&good.id)));
+    assert_eq!((accepted.peer(), accepted.token()), (&Peer::Anonymous, Some(&valid.id)));
 
     let other = Token::create(authority.fingerprint());
     let error = dial(Access::Token(other), address, Plane::Client, ExpectedPeer::Anyone).await.unwrap_err();
@@ -215,29 +226,32 @@ async fn only_the_owner_admits_a_token_and_its_reason_is_told() {
 }
 
 #[tokio::test]
-async fn a_token_is_never_shown_to_a_server_of_another_authority() {
-    let (real, false_one) = (authority(), authority());
-    let seen = Arc::new(AtomicUsize::new(0));
-    let counting = seen.clone();
-    let (server, _listener) = Endpoint::server(ANY_PORT, node(&false_one, 1, Some(1)), move |_: &Caller<'_>| {
-        counting.fetch_add(1, Ordering::Relaxed);
+async fn a_token_is_never_sent_to_a_server_of_another_ca() {
+    let real = authority();
+    let impostor = authority();
+    let admission_count = Arc::new(AtomicUsize::new(0));
+    let counter = admission_count.clone();
+
+    let (server, _listener) = Endpoint::server(ANY_PORT, node(&impostor, 1, Some(1)), move |_: &Caller<'_>| {
+        counter.fetch_add(1, Ordering::Relaxed);
         Ok(())
     })
     .unwrap();
+
     let token = Token::create(real.fingerprint());
     let address = server.local_address().unwrap();
     let error = dial(Access::Token(token), address, Plane::Client, ExpectedPeer::Anyone).await.unwrap_err();
-    assert!(matches!(error, DialError::Stranger { stranger: UntrustedPeer::OtherAuthority, .. }), "{error:?}");
-    assert_eq!(seen.load(Ordering::Relaxed), 0);
+    assert!(matches!(error, DialError::Stranger { stranger: UntrustedPeer::OtherCa, .. }), "{error:?}");
+    assert_eq!(admission_count.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]
-async fn a_node_that_is_no_voter_cannot_stand_in_for_a_control_node() {
+async fn a_node_that_is_not_a_voter_cannot_impersonate_a_control_node() {
     let authority = authority();
-    let seen = Arc::new(AtomicUsize::new(0));
-    let counting = seen.clone();
+    let admission_count = Arc::new(AtomicUsize::new(0));
+    let counter = admission_count.clone();
     let (server, _listener) = Endpoint::server(ANY_PORT, node(&authority, 1, None), move |_: &Caller<'_>| {
-        counting.fetch_add(1, Ordering::Relaxed);
+        counter.fetch_add(1, Ordering::Relaxed);
         Ok(())
     })
     .unwrap();
@@ -247,65 +261,71 @@ async fn a_node_that_is_no_voter_cannot_stand_in_for_a_control_node() {
     for (access, plane) in [(agent, Plane::Agent), (token, Plane::Client)] {
         let client = Client::new(Endpoint::client(access).unwrap(), plane, vec![address]);
         let error = client.connection(Duration::from_secs(2)).await.unwrap_err();
-        let ClientError::Dial(DialError::Stranger { stranger: UntrustedPeer::Other { wanted, .. }, .. }) = error else {
+        let ClientError::Dial(DialError::Stranger { stranger: UntrustedPeer::Other { expected, .. }, .. }) = error
+        else {
             panic!("{error:?}");
         };
-        assert_eq!(wanted, ExpectedPeer::Control);
+        assert_eq!(expected, ExpectedPeer::Control);
     }
-    assert_eq!(seen.load(Ordering::Relaxed), 0, "and no token was shown");
+    assert_eq!(admission_count.load(Ordering::Relaxed), 0, "no token was sent");
 }
 
 #[tokio::test]
-async fn the_node_that_answers_must_be_the_one_that_is_wanted() {
+async fn the_responding_node_must_be_the_expected_peer() {
     let authority = authority();
     let (_server, _listener, address) = server(node(&authority, 1, Some(10)));
-    let own = || Access::Certificate(node(&authority, 2, Some(20)));
-    for right in [ExpectedPeer::Anyone, ExpectedPeer::Node(NodeId(1)), ExpectedPeer::Raft(10)] {
-        dial(own(), address, Plane::Peer, right).await.unwrap();
+    let credential = || Access::Certificate(node(&authority, 2, Some(20)));
+    for matching in [ExpectedPeer::Anyone, ExpectedPeer::Node(NodeId(1)), ExpectedPeer::Raft(10)] {
+        dial(credential(), address, Plane::Peer, matching).await.unwrap();
     }
-    for wrong in [ExpectedPeer::Node(NodeId(2)), ExpectedPeer::Raft(20)] {
-        let error = dial(own(), address, Plane::Peer, wrong).await.unwrap_err();
+
+    for mismatched in [ExpectedPeer::Node(NodeId(2)), ExpectedPeer::Raft(20)] {
+        let error = dial(credential(), address, Plane::Peer, mismatched).await.unwrap_err();
         assert!(matches!(&error, DialError::Stranger { stranger: UntrustedPeer::Other { .. }, .. }), "{error:?}");
     }
-    let text = dial(own(), address, Plane::Peer, ExpectedPeer::Raft(20)).await.unwrap_err().to_string();
+
+    let text = dial(credential(), address, Plane::Peer, ExpectedPeer::Raft(20)).await.unwrap_err().to_string();
     assert!(text.contains("it is node ID 1 (raft 10), not the voter with raft id 20"), "{text}");
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_is_used_at_once_and_open_connections_stay() {
+async fn a_renewed_certificate_is_used_immediately_and_open_connections_stay_open() {
     let served = served().await;
+
     let authority = authority();
     let (server, mut listener, address) = server(node(&authority, 1, Some(1)));
     let client = Endpoint::client(Access::Certificate(node(&authority, 2, None))).unwrap();
     let before = client.dial(address, Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
     server.renew(node(&authority, 1, Some(11))).unwrap();
     client.renew(node(&authority, 3, None)).unwrap();
+
     let after = client.dial(address, Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
     assert_eq!(before.peer(), &Peer::Node { node: NodeId(1), raft: Some(1) });
     assert_eq!(after.peer(), &Peer::Node { node: NodeId(1), raft: Some(11) });
     assert!(!before.is_closed());
     assert_eq!(listener.accept().await.unwrap().peer(), &Peer::Node { node: NodeId(2), raft: None });
     assert_eq!(listener.accept().await.unwrap().peer(), &Peer::Node { node: NodeId(3), raft: None });
-    let _: u64 = served.connection.request(&Ask::Double(1), SOON).await.unwrap();
+    let _: u64 = served.connection.request(&TestRequest::Double(1), TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_stream_carries_many_messages_and_says_when_it_ends() {
+async fn a_stream_carries_many_messages_and_reports_its_end() {
     let served = served().await;
-    let mut stream = served.connection.open(&Ask::Count(1_000)).await.unwrap();
-    for expect in 0..1_000 {
-        assert_eq!(stream.next::<u64>().await.unwrap(), Some(expect));
+    let mut stream = served.connection.open(&TestRequest::Count(1_000)).await.unwrap();
+    for number in 0..1_000 {
+        assert_eq!(stream.next::<u64>().await.unwrap(), Some(number));
     }
     assert_eq!(stream.next::<u64>().await.unwrap(), None);
     assert_eq!(stream.next::<u64>().await.unwrap(), None);
 }
 
 #[tokio::test]
-async fn bytes_and_messages_go_both_ways_at_once() {
+async fn bytes_and_messages_flow_in_both_directions_concurrently() {
     let served = served().await;
-    let Stream { mut sender, mut receiver } = served.connection.open(&Ask::Echo).await.unwrap();
+    let Stream { mut sender, mut receiver } = served.connection.open(&TestRequest::Echo).await.unwrap();
     let bytes: Vec<u8> = (0..3_000_000u32).map(|n| n as u8).collect();
     let sent = bytes.clone();
+
     let sending = tokio::spawn(async move {
         sender.send(&"before").await.unwrap();
         sender.send_bytes(&sent).await.unwrap();
@@ -313,143 +333,158 @@ async fn bytes_and_messages_go_both_ways_at_once() {
         sender.finish().await.unwrap();
         sender
     });
-    let (mut texts, mut got) = (Vec::new(), Vec::new());
+
+    let mut texts = Vec::new();
+    let mut received = Vec::new();
     while let Some(item) = receiver.next_item::<String>().await.unwrap() {
         match item {
             Item::Message(text) => texts.push(text),
-            Item::Bytes(bytes) => got.extend_from_slice(&bytes),
+            Item::Bytes(bytes) => received.extend_from_slice(&bytes),
         }
     }
+
     sending.await.unwrap();
     assert_eq!(texts, ["before", "after"]);
-    assert!(got == bytes);
+    assert!(received == bytes);
 }
 
 #[tokio::test]
-async fn dropping_a_stream_tells_the_other_side() {
+async fn dropping_a_stream_notifies_the_peer() {
     let mut served = served().await;
-    let stream = served.connection.open(&Ask::Silence).await.unwrap();
-    assert_eq!(timeout(SOON, served.seen.recv()).await.unwrap(), Some("began"));
+    let stream = served.connection.open(&TestRequest::NeverRespond).await.unwrap();
+    assert_eq!(timeout(TIMEOUT, served.events.recv()).await.unwrap(), Some("began"));
     drop(stream);
-    assert_eq!(timeout(SOON, served.seen.recv()).await.unwrap(), Some("closed"));
+    assert_eq!(timeout(TIMEOUT, served.events.recv()).await.unwrap(), Some("closed"));
 }
 
 #[tokio::test]
-async fn streams_that_rest_lose_nothing_and_leave_the_others_their_room() {
+async fn paused_streams_lose_no_data_and_do_not_block_other_streams() {
     // Together, these streams exceed the connection's window.
-    const RESTING: usize = 20;
+    const PAUSED_COUNT: usize = 20;
+
     let mut served = served().await;
-    let mut resting = Vec::new();
-    for _ in 0..RESTING {
-        let mut stream = served.connection.open(&Ask::Flood).await.unwrap();
+    let mut paused = Vec::new();
+    for _ in 0..PAUSED_COUNT {
+        let mut stream = served.connection.open(&TestRequest::Flood).await.unwrap();
         stream.may_rest();
-        resting.push(stream);
+        paused.push(stream);
     }
-    for _ in 0..RESTING {
-        assert_eq!(timeout(SOON, served.seen.recv()).await.expect("they hold each other up"), Some("almost full"));
+
+    for _ in 0..PAUSED_COUNT {
+        assert_eq!(
+            timeout(TIMEOUT, served.events.recv()).await.expect("the streams must not block each other"),
+            Some("almost full")
+        );
     }
-    let answer: u64 = served.connection.request(&Ask::Double(21), SOON).await.unwrap();
-    assert_eq!(answer, 42);
-    for mut stream in resting {
+
+    let response: u64 = served.connection.request(&TestRequest::Double(21), TIMEOUT).await.unwrap();
+    assert_eq!(response, 42);
+    for mut stream in paused {
         let mut length = 0;
         while let Some(bytes) = stream.next_bytes().await.unwrap() {
             length += bytes.len();
         }
-        assert_eq!(length, 2 * ALMOST_FULL * PIECE);
+        assert_eq!(length, 2 * CHUNKS_PER_WINDOW * CHUNK_BYTES);
     }
 }
 
 #[tokio::test]
-async fn a_deadline_ends_the_request_and_not_the_connection() {
+async fn a_timeout_cancels_the_request_but_keeps_the_connection() {
     let mut served = served().await;
     for _ in 0..4 {
-        let asked = served.connection.request::<_, u64>(&Ask::Silence, Duration::from_millis(300)).await;
-        assert!(matches!(asked, Err(StreamError::Deadline(_))), "{asked:?}");
-        assert_eq!(timeout(SOON, served.seen.recv()).await.unwrap(), Some("began"));
-        assert_eq!(timeout(SOON, served.seen.recv()).await.unwrap(), Some("closed"));
+        let result = served.connection.request::<_, u64>(&TestRequest::NeverRespond, Duration::from_millis(300)).await;
+        assert!(matches!(result, Err(StreamError::Deadline(_))), "{result:?}");
+        assert_eq!(timeout(TIMEOUT, served.events.recv()).await.unwrap(), Some("began"));
+        assert_eq!(timeout(TIMEOUT, served.events.recv()).await.unwrap(), Some("closed"));
     }
-    let answer: u64 = served.connection.request(&Ask::Double(1), SOON).await.unwrap();
-    assert_eq!(answer, 2, "it was slow, not deaf");
+    let response: u64 = served.connection.request(&TestRequest::Double(1), TIMEOUT).await.unwrap();
+    assert_eq!(response, 2, "a slow handler does not close the connection");
 }
 
 #[tokio::test]
-async fn one_bad_stream_leaves_the_others_alone() {
+async fn a_failed_stream_does_not_affect_the_others() {
     let served = served().await;
-    let mut good = served.connection.open(&Ask::Echo).await.unwrap();
+    let mut valid = served.connection.open(&TestRequest::Echo).await.unwrap();
 
-    let nonsense = served.connection.request::<_, u64>(&"neither of the requests", SOON).await;
-    assert!(matches!(nonsense, Err(StreamError::NotUnderstood)), "{nonsense:?}");
-    let panicked = served.connection.request::<_, u64>(&Ask::Panic, SOON).await;
+    let malformed = served.connection.request::<_, u64>(&"neither of the requests", TIMEOUT).await;
+    assert!(matches!(malformed, Err(StreamError::NotUnderstood)), "{malformed:?}");
+    let panicked = served.connection.request::<_, u64>(&TestRequest::Panic, TIMEOUT).await;
     assert!(matches!(panicked, Err(StreamError::Panicked)), "{panicked:?}");
-    let misread = served.connection.request::<_, String>(&Ask::Double(1), SOON).await;
+
+    let misread = served.connection.request::<_, String>(&TestRequest::Double(1), TIMEOUT).await;
     assert!(matches!(misread, Err(StreamError::Malformed(_))), "{misread:?}");
 
-    good.send(&"still here").await.unwrap();
-    assert_eq!(good.next::<String>().await.unwrap().as_deref(), Some("still here"));
-    assert_eq!((served.accepted.fault_count(), served.connection.fault_count()), (1, 1));
+    valid.send(&"still here").await.unwrap();
+    assert_eq!(valid.next::<String>().await.unwrap().as_deref(), Some("still here"));
+    assert_eq!((served.accepted.malformed_stream_count(), served.connection.malformed_stream_count()), (1, 1));
 }
 
 #[tokio::test]
-async fn closing_a_connection_is_told_with_its_reason() {
+async fn closing_a_connection_sends_the_reason_to_the_peer() {
     let served = served().await;
     served.accepted.close("this node was removed from the cluster");
-    let end = timeout(SOON, served.connection.closed()).await.unwrap();
-    assert!(matches!(&end, StreamError::Refused(reason) if reason.contains("removed")), "{end:?}");
-    assert!(served.connection.request::<_, u64>(&Ask::Double(1), SOON).await.is_err());
+    let error = timeout(TIMEOUT, served.connection.closed()).await.unwrap();
+    assert!(matches!(&error, StreamError::Refused(reason) if reason.contains("removed")), "{error:?}");
+    assert!(served.connection.request::<_, u64>(&TestRequest::Double(1), TIMEOUT).await.is_err());
+}
+
+async fn respond_with(number: u64, stream: Stream) {
+    stream.answer(&number).await.unwrap();
 }
 
 /// A server that responds to every request with its number.
-fn numbered(authority: &Authority, number: u64) -> (Endpoint, SocketAddr) {
+fn numbered_server(authority: &Authority, number: u64) -> (Endpoint, SocketAddr) {
     let (endpoint, mut listener, address) = server(node(authority, number, Some(number)));
     tokio::spawn(async move {
         while let Some(connection) = listener.accept().await {
-            let answer = move |_: (), stream: Stream| async move { stream.answer(&number).await.unwrap() };
-            tokio::spawn(async move { connection.serve(answer).await });
+            tokio::spawn(async move { connection.serve(move |_: (), stream| respond_with(number, stream)).await });
         }
     });
     (endpoint, address)
 }
 
 #[tokio::test]
-async fn a_client_finds_a_node_that_answers_and_another_when_it_is_gone() {
+async fn a_client_finds_a_responsive_server_and_fails_over_when_it_closes() {
     let authority = authority();
-    let nobody = std::net::UdpSocket::bind(ANY_PORT).unwrap();
-    let ((first, first_address), (_second, second_address)) = (numbered(&authority, 1), numbered(&authority, 2));
+    let unresponsive = std::net::UdpSocket::bind(ANY_PORT).unwrap();
+    let (first, first_address) = numbered_server(&authority, 1);
+    let (_second, second_address) = numbered_server(&authority, 2);
     let endpoint = Endpoint::client(Access::Certificate(user(&authority))).unwrap();
-    let addresses = vec![nobody.local_addr().unwrap(), first_address, second_address];
+    let addresses = vec![unresponsive.local_addr().unwrap(), first_address, second_address];
     let client = Client::new(endpoint, Plane::Client, addresses);
 
-    assert_eq!(client.request::<_, u64>(&(), SOON).await.unwrap(), 1);
+    assert_eq!(client.request::<_, u64>(&(), TIMEOUT).await.unwrap(), 1);
     first.close("shutting down").await;
-    let again = async {
+    let retry = async {
         loop {
             // A request on the closing connection fails and is not retried.
-            match client.request::<_, u64>(&(), SOON).await {
+            match client.request::<_, u64>(&(), TIMEOUT).await {
                 Ok(number) => break number,
                 Err(ClientError::Request(_)) => {}
                 Err(error) => panic!("{error:?}"),
             }
         }
     };
-    assert_eq!(timeout(SOON, again).await.unwrap(), 2);
+    assert_eq!(timeout(TIMEOUT, retry).await.unwrap(), 2);
 }
 
 #[tokio::test]
-async fn a_server_that_cannot_help_is_passed_over_while_there_is_another() {
+async fn a_skipped_server_is_not_used_while_another_remains() {
     let authority = authority();
-    let ((_first, first_address), (_second, second_address)) = (numbered(&authority, 1), numbered(&authority, 2));
+    let (_first, first_address) = numbered_server(&authority, 1);
+    let (_second, second_address) = numbered_server(&authority, 2);
     let endpoint = Endpoint::client(Access::Certificate(user(&authority))).unwrap();
     let client = Client::new(endpoint, Plane::Client, vec![first_address, second_address]);
 
-    assert_eq!(client.request::<_, u64>(&(), SOON).await.unwrap(), 1);
+    assert_eq!(client.request::<_, u64>(&(), TIMEOUT).await.unwrap(), 1);
     assert!(client.pass_over(), "the second is left");
-    assert_eq!(client.request::<_, u64>(&(), SOON).await.unwrap(), 2);
+    assert_eq!(client.request::<_, u64>(&(), TIMEOUT).await.unwrap(), 2);
     assert!(!client.pass_over(), "none is left");
-    client.request::<_, u64>(&(), SOON).await.expect("then any will do");
+    client.request::<_, u64>(&(), TIMEOUT).await.expect("skipped servers are used when no other remains");
 }
 
 #[tokio::test]
-async fn who_cannot_serve_now_says_why_and_is_not_taken_for_one_that_denies() {
+async fn an_unavailable_server_sends_its_reason_and_is_distinguished_from_a_denial() {
     let authority = authority();
     let closed = |_: &Caller<'_>| Err(Rejection::Unavailable("the disk is full".to_owned()));
     let (server, _listener) = Endpoint::server(ANY_PORT, node(&authority, 1, Some(1)), closed).unwrap();
@@ -462,91 +497,103 @@ async fn who_cannot_serve_now_says_why_and_is_not_taken_for_one_that_denies() {
 }
 
 #[tokio::test]
-async fn a_client_reports_the_most_telling_answer_without_asking_again() {
+async fn a_client_reports_the_most_informative_error_without_retrying() {
     let authority = authority();
-    let nobody = std::net::UdpSocket::bind(ANY_PORT).unwrap();
+    let unresponsive = std::net::UdpSocket::bind(ANY_PORT).unwrap();
     let refuse = |_: &Caller<'_>| Err(Rejection::Denied("the token has ended".to_owned()));
     let (refusing, _listener) = Endpoint::server(ANY_PORT, node(&authority, 1, Some(1)), refuse).unwrap();
     let endpoint = Endpoint::client(Access::Certificate(user(&authority))).unwrap();
-    let addresses = vec![nobody.local_addr().unwrap(), refusing.local_address().unwrap()];
+    let addresses = vec![unresponsive.local_addr().unwrap(), refusing.local_address().unwrap()];
     let client = Client::new(endpoint.clone(), Plane::Client, addresses);
     let forever = Duration::from_secs(3600);
-    let error = timeout(SOON, client.request::<_, u64>(&(), forever)).await.unwrap().unwrap_err();
+    let error = timeout(TIMEOUT, client.request::<_, u64>(&(), forever)).await.unwrap().unwrap_err();
     assert!(matches!(error, ClientError::Dial(DialError::Refused { .. })), "{error:?}");
+
     let client = Client::new(endpoint, Plane::Client, vec![]);
     assert!(matches!(client.request::<_, u64>(&(), forever).await, Err(ClientError::NoAddress)));
 }
 
 /// Relays packets between two endpoints until it is disabled.
 async fn relay(to: SocketAddr) -> (SocketAddr, watch::Sender<bool>) {
-    let (front, back) = (UdpSocket::bind(ANY_PORT).await.unwrap(), UdpSocket::bind(ANY_PORT).await.unwrap());
+    let front = UdpSocket::bind(ANY_PORT).await.unwrap();
+    let back = UdpSocket::bind(ANY_PORT).await.unwrap();
     let address = front.local_addr().unwrap();
-    let (passes, passing) = watch::channel(true);
+    let (enabled, is_enabled) = watch::channel(true);
+
     tokio::spawn(async move {
-        let (mut forth, mut returned, mut dialer) = (vec![0; 65_536], vec![0; 65_536], None);
+        let mut request_buffer = vec![0; 65_536];
+        let mut response_buffer = vec![0; 65_536];
+        let mut dialer = None;
         loop {
             tokio::select! {
-                Ok((length, from)) = front.recv_from(&mut forth) => {
+                Ok((length, from)) = front.recv_from(&mut request_buffer) => {
                     dialer = Some(from);
-                    if *passing.borrow() {
-                        back.send_to(&forth[..length], to).await.unwrap();
+                    if *is_enabled.borrow() {
+                        back.send_to(&request_buffer[..length], to).await.unwrap();
                     }
                 }
-                Ok((length, _)) = back.recv_from(&mut returned) => {
-                    if let Some(dialer) = dialer && *passing.borrow() {
-                        front.send_to(&returned[..length], dialer).await.unwrap();
+                Ok((length, _)) = back.recv_from(&mut response_buffer) => {
+                    if let Some(dialer) = dialer && *is_enabled.borrow() {
+                        front.send_to(&response_buffer[..length], dialer).await.unwrap();
                     }
                 }
             }
         }
     });
-    (address, passes)
+
+    (address, enabled)
 }
 
 #[tokio::test]
-async fn a_connection_over_which_nothing_is_heard_is_given_up_and_a_new_one_works_at_once() {
+async fn an_unresponsive_connection_is_closed_and_a_new_one_works_immediately() {
     let authority = authority();
     let (_server, mut listener, address) = server(node(&authority, 1, Some(1)));
-    let (relayed, passes) = relay(address).await;
+    let (relayed, enabled) = relay(address).await;
     tokio::spawn(async move {
         while let Some(connection) = listener.accept().await {
-            let answer = |number: u64, stream: Stream| async move { stream.answer(&number).await.unwrap() };
-            tokio::spawn(async move { connection.serve(answer).await });
+            tokio::spawn(async move { connection.serve(respond_with).await });
         }
     });
+
     let endpoint = Endpoint::client(Access::Certificate(node(&authority, 2, None))).unwrap();
     let client = Client::new(endpoint, Plane::Agent, vec![relayed]);
-    assert_eq!(client.request::<_, u64>(&1u64, SOON).await.unwrap(), 1);
+    assert_eq!(client.request::<_, u64>(&1u64, TIMEOUT).await.unwrap(), 1);
 
-    let connection = client.connection(SOON).await.unwrap();
-    passes.send_replace(false);
+    let connection = client.connection(TIMEOUT).await.unwrap();
+    enabled.send_replace(false);
     for _ in 0..2 {
         let lost = connection.request::<_, u64>(&2u64, Duration::from_millis(200)).await;
         assert!(matches!(lost, Err(StreamError::Deadline(_))), "{lost:?}");
     }
-    assert!(connection.is_closed(), "long before it would be found idle");
-    passes.send_replace(true);
-    assert_eq!(client.request::<_, u64>(&3u64, SOON).await.unwrap(), 3);
+    assert!(connection.is_closed(), "the connection closes before its idle timeout");
+
+    enabled.send_replace(true);
+    assert_eq!(client.request::<_, u64>(&3u64, TIMEOUT).await.unwrap(), 3);
 }
 
 #[tokio::test]
-async fn a_silent_agent_is_missed_within_its_idle_time() {
+async fn an_unreachable_agent_is_detected_within_the_idle_timeout() {
     let authority = authority();
     let (_server, mut listener, address) = server(node(&authority, 1, Some(1)));
-    let (relayed, passes) = relay(address).await;
+    let (relayed, enabled) = relay(address).await;
     let dialed = dial(Access::Certificate(node(&authority, 2, None)), relayed, Plane::Agent, ExpectedPeer::Anyone);
     let dialed = dialed.await.unwrap();
     let accepted = listener.accept().await.unwrap();
-    passes.send_replace(false);
+    enabled.send_replace(false);
+
     // The idle timeout is five seconds; the rest is margin for a slow machine.
-    let (here, there) = timeout(SOON, async { tokio::join!(dialed.closed(), accepted.closed()) }).await.unwrap();
-    assert!(matches!(here, StreamError::Lost(_)) && matches!(there, StreamError::Lost(_)), "{here:?} {there:?}");
+    let (dialer_error, acceptor_error) =
+        timeout(TIMEOUT, async { tokio::join!(dialed.closed(), accepted.closed()) }).await.unwrap();
+    assert!(
+        matches!(dialer_error, StreamError::Lost(_)) && matches!(acceptor_error, StreamError::Lost(_)),
+        "{dialer_error:?} {acceptor_error:?}"
+    );
 }
 
 #[tokio::test]
-async fn behind_its_messages_a_stream_is_a_pipe_whose_directions_end_apart() {
-    let (dialed, accepted, _endpoints) = pair().await;
-    // Sent in one go, so that the first bytes arrive with the message.
+async fn a_stream_becomes_a_pipe_whose_directions_close_independently() {
+    let (dialed, accepted, _endpoints) = connected_pair().await;
+    // The bytes are sent immediately, so that the first bytes arrive with the message.
     let mut near = dialed.open(&"an order").await.unwrap().into_pipe();
     near.write_all(b"bytes that are no frame").await.unwrap();
     near.shutdown().await.unwrap();
@@ -555,9 +602,9 @@ async fn behind_its_messages_a_stream_is_a_pipe_whose_directions_end_apart() {
     assert_eq!(stream.next::<String>().await.unwrap().unwrap(), "an order");
     stream.send(&"go on").await.unwrap();
     let mut far = stream.into_pipe();
-    let mut heard = Vec::new();
-    timeout(SOON, far.read_to_end(&mut heard)).await.unwrap().unwrap();
-    assert_eq!(heard, b"bytes that are no frame");
+    let mut received = Vec::new();
+    timeout(TIMEOUT, far.read_to_end(&mut received)).await.unwrap().unwrap();
+    assert_eq!(received, b"bytes that are no frame");
 
     // The other direction is still open, for more than its window.
     let long = vec![7; 3 << 20];
@@ -565,73 +612,81 @@ async fn behind_its_messages_a_stream_is_a_pipe_whose_directions_end_apart() {
         far.write_all(&long).await.unwrap();
         far.shutdown().await.unwrap();
     };
-    let mut answer = Vec::new();
-    let (read, ()) = timeout(SOON, async { tokio::join!(near.read_to_end(&mut answer), sending) }).await.unwrap();
+
+    let mut response = Vec::new();
+    let (read, ()) = timeout(TIMEOUT, async { tokio::join!(near.read_to_end(&mut response), sending) }).await.unwrap();
     read.unwrap();
-    assert!(answer.ends_with(&long) && answer.len() > long.len(), "the message comes first, as it was sent");
+    assert!(response.ends_with(&long) && response.len() > long.len(), "the message comes first, as it was sent");
 }
 
 #[tokio::test]
-async fn a_pipe_that_is_dropped_is_a_reset_and_not_an_end() {
-    let (dialed, accepted, _endpoints) = pair().await;
+async fn dropping_a_pipe_is_a_reset_and_not_eof() {
+    let (dialed, accepted, _endpoints) = connected_pair().await;
     let mut near = dialed.open(&1).await.unwrap().into_pipe();
     let mut far = accepted.accept().await.unwrap();
     assert_eq!(far.next::<u64>().await.unwrap(), Some(1));
+
     let mut far = far.into_pipe();
     near.write_all(b"half of ").await.unwrap();
     drop(near);
-    let fault = timeout(SOON, far.read_to_end(&mut Vec::new())).await.unwrap().unwrap_err();
-    assert_eq!(fault.kind(), std::io::ErrorKind::ConnectionReset);
-    let fault = timeout(SOON, async {
+    let error = timeout(TIMEOUT, far.read_to_end(&mut Vec::new())).await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+
+    let error = timeout(TIMEOUT, async {
         loop {
-            if let Err(fault) = far.write_all(&[0; PIECE]).await {
-                return fault;
+            if let Err(error) = far.write_all(&[0; CHUNK_BYTES]).await {
+                return error;
             }
         }
     });
-    assert_eq!(fault.await.unwrap().kind(), std::io::ErrorKind::ConnectionReset);
+    assert_eq!(error.await.unwrap().kind(), std::io::ErrorKind::ConnectionReset);
+}
+
+fn mesh_endpoint(authority: &Authority, number: u64) -> (Endpoint, Listener) {
+    let reset_key = SealingKey::generate().reset_key();
+    Endpoint::mesh(ANY_PORT, &reset_key, node(authority, number, None), |_: &Caller<'_>| Ok(())).unwrap()
 }
 
 #[tokio::test]
-async fn the_mesh_is_for_nodes_of_the_cluster_and_on_a_port_of_its_own() {
+async fn the_mesh_admits_only_cluster_nodes_and_has_its_own_port() {
     let authority = authority();
-    let open = |number| {
-        let resets = SealingKey::generate().reset_key();
-        Endpoint::mesh(ANY_PORT, &resets, node(&authority, number, None), |_: &Caller<'_>| Ok(())).unwrap()
-    };
-    let ((near, _), (far, mut accepted)) = (open(1), open(2));
+
+    let (near, _) = mesh_endpoint(&authority, 1);
+    let (far, mut accepted) = mesh_endpoint(&authority, 2);
     let address = far.local_address().unwrap();
     let dialed = near.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(2))).await.unwrap();
     assert_eq!(accepted.accept().await.unwrap().peer(), &Peer::Node { node: NodeId(1), raft: None });
     assert!(!dialed.is_closed());
 
-    let wrong = near.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(3))).await.unwrap_err();
-    assert!(matches!(wrong, DialError::Stranger { stranger: UntrustedPeer::Other { .. }, .. }), "{wrong}");
-    let stranger = node(&Authority::create(ClusterId(8), now()), 1, None);
-    for access in [Access::Certificate(stranger), Access::Certificate(user(&authority))] {
+    let mismatched = near.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(3))).await.unwrap_err();
+    assert!(matches!(mismatched, DialError::Stranger { stranger: UntrustedPeer::Other { .. }, .. }), "{mismatched}");
+    let foreign_node = node(&Authority::create(ClusterId(8), now()), 1, None);
+    for access in [Access::Certificate(foreign_node), Access::Certificate(user(&authority))] {
         assert!(dial(access, address, Plane::Mesh, ExpectedPeer::Node(NodeId(2))).await.is_err());
     }
     // Each port serves only its own planes.
     assert!(near.dial(address, Plane::Agent, ExpectedPeer::Node(NodeId(2))).await.is_err());
+
     let (_control, _listener, address) = server(node(&authority, 2, Some(1)));
     assert!(near.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(2))).await.is_err());
 }
 
 #[tokio::test]
-async fn pipes_that_nobody_reads_leave_the_other_streams_of_a_connection_their_room() {
-    let (dialed, accepted, _endpoints) = pair().await;
-    let mut still = Vec::new();
+async fn unread_pipes_do_not_block_the_other_streams_of_a_connection() {
+    let (dialed, accepted, _endpoints) = connected_pair().await;
+    let mut unread_pipes = Vec::new();
     for _ in 0..40 {
         let mut near = dialed.open(&1).await.unwrap().into_pipe();
         let mut far = accepted.accept().await.unwrap();
         assert_eq!(far.next::<u64>().await.unwrap(), Some(1));
         let far = far.into_pipe();
         // Almost fills the stream's window, and none of it is read.
-        timeout(SOON, near.write_all(&[0; ALMOST_FULL * PIECE])).await.unwrap().unwrap();
-        still.push((near, far));
+        timeout(TIMEOUT, near.write_all(&[0; CHUNKS_PER_WINDOW * CHUNK_BYTES])).await.unwrap().unwrap();
+        unread_pipes.push((near, far));
     }
-    let mut asked = dialed.open(&2).await.unwrap();
-    asked.finish().await.unwrap();
-    let mut stream = timeout(SOON, accepted.accept()).await.unwrap().unwrap();
-    assert_eq!(timeout(SOON, stream.next::<u64>()).await.unwrap().unwrap(), Some(2));
+
+    let mut request = dialed.open(&2).await.unwrap();
+    request.finish().await.unwrap();
+    let mut stream = timeout(TIMEOUT, accepted.accept()).await.unwrap().unwrap();
+    assert_eq!(timeout(TIMEOUT, stream.next::<u64>()).await.unwrap().unwrap(), Some(2));
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 pub(super) const HANDSHAKES_MAX: usize = 1_000;
 
 /// At this number of handshakes, a source must validate its address first.
-const HANDSHAKES_EASY_MAX: usize = HANDSHAKES_MAX / 2;
+const VALIDATION_THRESHOLD: usize = HANDSHAKES_MAX / 2;
 
 /// Maximum handshakes per address and window. A restarting node needs a dozen for all planes and peers; a build farm
 /// behind one address needs more.
@@ -17,65 +17,81 @@ const PER_SOURCE_MAX: u32 = 64;
 
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// Most sources counted in one window: 4096 entries are about 100 KiB.
+/// Maximum sources counted in one window: 4096 entries are about 100 KiB.
 const SOURCES_MAX: usize = 4_096;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Entry {
-    Open,
+pub(super) enum HandshakeDecision {
+    Accept,
     /// Require address validation.
-    Prove,
+    Retry,
     /// Ignore the packet: a response costs work and might be sent to a spoofed address.
-    Silence,
+    Ignore,
 }
 
 /// Keeps two counters, so that spoofed packets do not consume the quota of the address's real owner.
 #[derive(Debug)]
 pub(super) struct HandshakeLimiter {
-    window: Instant,
-    unproven: Count,
-    proven: Count,
+    window_start: Instant,
+    unvalidated: SourceCounter,
+    validated: SourceCounter,
 }
 
 impl HandshakeLimiter {
     pub fn new(now: Instant) -> HandshakeLimiter {
-        HandshakeLimiter { window: now, unproven: Count::default(), proven: Count::default() }
+        HandshakeLimiter {
+            window_start: now,
+            unvalidated: SourceCounter::default(),
+            validated: SourceCounter::default(),
+        }
     }
 
     /// Decides on a handshake from `source` while `running` others are in progress.
-    pub fn entry(&mut self, source: IpAddr, proven: bool, running: usize, now: Instant) -> Entry {
-        if now.saturating_duration_since(self.window) >= WINDOW {
+    pub fn decide(&mut self, source: IpAddr, validated: bool, running: usize, now: Instant) -> HandshakeDecision {
+        if now.saturating_duration_since(self.window_start) >= WINDOW {
             *self = HandshakeLimiter::new(now);
         }
+
         if running >= HANDSHAKES_MAX {
-            return Entry::Silence;
+            return HandshakeDecision::Ignore;
         }
-        if proven {
-            return if self.proven.one_more(source) { Entry::Open } else { Entry::Silence };
+
+        if validated {
+            return if self.validated.try_count(source) {
+                HandshakeDecision::Accept
+            } else {
+                HandshakeDecision::Ignore
+            };
         }
-        if running >= HANDSHAKES_EASY_MAX || !self.unproven.one_more(source) { Entry::Prove } else { Entry::Open }
+
+        if running >= VALIDATION_THRESHOLD || !self.unvalidated.try_count(source) {
+            HandshakeDecision::Retry
+        } else {
+            HandshakeDecision::Accept
+        }
     }
 }
 
 #[derive(Debug, Default)]
-struct Count {
-    begun: HashMap<IpAddr, u32>,
+struct SourceCounter {
+    counts: HashMap<IpAddr, u32>,
 }
 
-impl Count {
-    /// Whether this source may start another handshake in this window.
-    fn one_more(&mut self, source: IpAddr) -> bool {
+impl SourceCounter {
+    /// Counts a handshake, and returns whether the source is within its limit for this window.
+    fn try_count(&mut self, source: IpAddr) -> bool {
         let source = network(source);
-        if self.begun.len() >= SOURCES_MAX && !self.begun.contains_key(&source) {
+        if self.counts.len() >= SOURCES_MAX && !self.counts.contains_key(&source) {
             return false;
         }
-        let begun = self.begun.entry(source).or_insert(0);
-        *begun = begun.saturating_add(1);
-        *begun <= PER_SOURCE_MAX
+        let count = self.counts.entry(source).or_insert(0);
+        *count = count.saturating_add(1);
+        *count <= PER_SOURCE_MAX
     }
 }
 
-/// One customer has a whole /64 of IPv6 addresses, so they count as one.
+/// The key under which an address is rate-limited. One customer has a whole /64 of IPv6 addresses, so they count as
+/// one.
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6((u128::from(address) >> 64 << 64).into()),
@@ -87,44 +103,49 @@ pub fn network(address: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    const ONE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
-    const TWO: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
+    const FIRST_SOURCE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+    const SECOND_SOURCE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
 
     #[test]
-    fn an_address_must_be_proven_once_it_is_used_much_or_many_handshakes_run() {
+    fn an_address_must_be_validated_after_many_attempts_or_under_load() {
         let now = Instant::now();
-        let mut gate = HandshakeLimiter::new(now);
+        let mut limiter = HandshakeLimiter::new(now);
         for _ in 0..PER_SOURCE_MAX {
-            assert_eq!(gate.entry(ONE, false, 0, now), Entry::Open);
+            assert_eq!(limiter.decide(FIRST_SOURCE, false, 0, now), HandshakeDecision::Accept);
         }
-        assert_eq!(gate.entry(ONE, false, 0, now), Entry::Prove);
-        assert_eq!(gate.entry(TWO, false, 0, now), Entry::Open, "others are not affected");
-        assert_eq!(gate.entry(TWO, false, HANDSHAKES_EASY_MAX, now), Entry::Prove);
-        assert_eq!(gate.entry(TWO, true, HANDSHAKES_EASY_MAX, now), Entry::Open);
-        assert_eq!(gate.entry(TWO, true, HANDSHAKES_MAX, now), Entry::Silence);
-        assert_eq!(gate.entry(ONE, false, 0, now + WINDOW), Entry::Open, "a new window, a new count");
+        assert_eq!(limiter.decide(FIRST_SOURCE, false, 0, now), HandshakeDecision::Retry);
+        assert_eq!(limiter.decide(SECOND_SOURCE, false, 0, now), HandshakeDecision::Accept, "others are not affected");
+        assert_eq!(limiter.decide(SECOND_SOURCE, false, VALIDATION_THRESHOLD, now), HandshakeDecision::Retry);
+        assert_eq!(limiter.decide(SECOND_SOURCE, true, VALIDATION_THRESHOLD, now), HandshakeDecision::Accept);
+        assert_eq!(limiter.decide(SECOND_SOURCE, true, HANDSHAKES_MAX, now), HandshakeDecision::Ignore);
+        assert_eq!(
+            limiter.decide(FIRST_SOURCE, false, 0, now + WINDOW),
+            HandshakeDecision::Accept,
+            "a new window, a new count"
+        );
     }
 
     #[test]
-    fn a_forged_address_does_not_shut_out_its_owner() {
+    fn a_spoofed_address_does_not_lock_out_its_owner() {
         let now = Instant::now();
-        let mut gate = HandshakeLimiter::new(now);
+        let mut limiter = HandshakeLimiter::new(now);
         for forged in 0..100_000u32 {
-            gate.entry(ONE, false, 0, now);
-            gate.entry(IpAddr::V4(forged.into()), false, 0, now);
+            limiter.decide(FIRST_SOURCE, false, 0, now);
+            limiter.decide(IpAddr::V4(forged.into()), false, 0, now);
         }
-        assert_eq!(gate.unproven.begun.len(), SOURCES_MAX, "and memory stays bounded");
+        assert_eq!(limiter.unvalidated.counts.len(), SOURCES_MAX, "and memory stays bounded");
+
         for _ in 0..PER_SOURCE_MAX {
-            assert_eq!(gate.entry(ONE, true, 0, now), Entry::Open);
+            assert_eq!(limiter.decide(FIRST_SOURCE, true, 0, now), HandshakeDecision::Accept);
         }
-        assert_eq!(gate.entry(ONE, true, 0, now), Entry::Silence, "its owner has a limit too");
+        assert_eq!(limiter.decide(FIRST_SOURCE, true, 0, now), HandshakeDecision::Ignore, "its owner has a limit too");
     }
 
     #[test]
     fn the_addresses_of_one_ipv6_network_count_together() {
-        let address = |text: &str| network(text.parse().unwrap());
-        assert_eq!(address("2001:db8::1"), address("2001:db8::ffff:2"));
-        assert_ne!(address("2001:db8::1"), address("2001:db8:0:1::1"));
-        assert_eq!(address("::ffff:192.0.2.1"), ONE);
+        let network_of = |text: &str| network(text.parse().unwrap());
+        assert_eq!(network_of("2001:db8::1"), network_of("2001:db8::ffff:2"));
+        assert_ne!(network_of("2001:db8::1"), network_of("2001:db8:0:1::1"));
+        assert_eq!(network_of("::ffff:192.0.2.1"), FIRST_SOURCE);
     }
 }

@@ -17,7 +17,7 @@ use super::MTU;
 use crate::identity::ResetKey;
 
 /// An idle timeout closes all tunnelled connections. The cluster reports node failures instead.
-const IDLE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// Largest payload of a packet. Ten of them are sent in one call, and with more than 65,507 bytes together they would
@@ -38,22 +38,23 @@ const SEND_WINDOW: u64 = STREAMS_MAX as u64 * STREAM_WINDOW as u64;
 const ACK_DELAY_MAX: Duration = Duration::from_millis(2);
 const ACK_THRESHOLD: u32 = 10;
 
-/// The initial estimate. The default of 333 ms is meant for the internet.
-const RTT: Duration = Duration::from_millis(5);
-const WINDOW_PACKETS: u64 = 64;
+/// The initial estimate of the round-trip time. The default of 333 ms is meant for the internet.
+const INITIAL_RTT: Duration = Duration::from_millis(5);
+const INITIAL_WINDOW_PACKETS: u64 = 64;
 
-/// Bytes of a connection's id.
+/// The length of a connection ID in bytes.
 const ID_LENGTH: usize = 8;
 
-/// Holds a burst from all tunnelled connections. Exceeds the kernel's limit for unprivileged processes.
+/// The socket buffer must hold a burst from all tunnelled connections. This size exceeds the kernel's limit for
+/// unprivileged processes.
 const SOCKET_BUFFER: usize = 4 * 1024 * 1024;
 
 /// Generates connection IDs that any process accepts as its own. With the default IDs, packets for another process's
 /// connection get no response.
 #[derive(Debug)]
-struct Ids;
+struct RandomConnectionIds;
 
-impl ConnectionIdGenerator for Ids {
+impl ConnectionIdGenerator for RandomConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut id = [0; ID_LENGTH];
         aws_lc_rs::rand::fill(&mut id).expect("the operating system gives random bytes");
@@ -69,23 +70,26 @@ impl ConnectionIdGenerator for Ids {
     }
 }
 
-pub(super) fn endpoint(resets: &ResetKey) -> EndpointConfig {
-    let mut config = EndpointConfig::new(resets.0.clone());
-    config.cid_generator(|| Box::new(Ids));
-    config.max_udp_payload_size(MTU_MAX).expect("it is more than the least there may be");
+pub(super) fn endpoint_config(reset_key: &ResetKey) -> EndpointConfig {
+    let mut config = EndpointConfig::new(reset_key.0.clone());
+    config.cid_generator(|| Box::new(RandomConnectionIds));
+    config.max_udp_payload_size(MTU_MAX).expect("the size exceeds QUIC's minimum");
     config
 }
 
-pub(super) fn transport() -> TransportConfig {
+pub(super) fn transport_config() -> TransportConfig {
     let mut config = TransportConfig::default();
     let mut acks = AckFrequencyConfig::default();
     acks.max_ack_delay(Some(ACK_DELAY_MAX)).ack_eliciting_threshold(VarInt::from_u32(ACK_THRESHOLD));
     let mut congestion = CubicConfig::default();
-    congestion.initial_window(WINDOW_PACKETS * u64::from(MTU));
+    congestion.initial_window(INITIAL_WINDOW_PACKETS * u64::from(MTU));
+
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(MTU_MAX);
     config
-        .max_idle_timeout(Some(IdleTimeout::try_from(IDLE).expect("an idle time of seconds can be written")))
+        .max_idle_timeout(Some(
+            IdleTimeout::try_from(IDLE_TIMEOUT).expect("a timeout of seconds fits in a QUIC varint"),
+        ))
         .keep_alive_interval(Some(KEEP_ALIVE))
         .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
@@ -98,8 +102,9 @@ pub(super) fn transport() -> TransportConfig {
         .min_mtu(MTU)
         .mtu_discovery_config(Some(discovery))
         .ack_frequency_config(Some(acks))
-        .initial_rtt(RTT)
+        .initial_rtt(INITIAL_RTT)
         .congestion_controller_factory(Arc::new(congestion));
+
     config
 }
 

@@ -11,17 +11,17 @@ use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use tokio::sync::watch;
 use tracing::error;
 
-/// One for each endpoint.
+/// The Tokio runtime of one endpoint. It reports when the endpoint's driver task exits.
 #[derive(Debug)]
 pub(super) struct WatchedRuntime {
-    begun: AtomicBool,
-    ended: watch::Sender<bool>,
+    has_spawned: AtomicBool,
+    driver_exited: watch::Sender<bool>,
 }
 
 impl WatchedRuntime {
     pub fn new() -> (Arc<WatchedRuntime>, watch::Receiver<bool>) {
-        let (ended, watch) = watch::channel(false);
-        (Arc::new(WatchedRuntime { begun: AtomicBool::new(false), ended }), watch)
+        let (driver_exited, receiver) = watch::channel(false);
+        (Arc::new(WatchedRuntime { has_spawned: AtomicBool::new(false), driver_exited }), receiver)
     }
 }
 
@@ -33,13 +33,13 @@ impl Runtime for WatchedRuntime {
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
         let task = tokio::spawn(future);
         // The first task drives the endpoint. The others drive connections, whose owners notice when they exit.
-        if !self.begun.swap(true, Ordering::Relaxed) {
-            let ended = self.ended.clone();
+        if !self.has_spawned.swap(true, Ordering::Relaxed) {
+            let driver_exited = self.driver_exited.clone();
             tokio::spawn(async move {
-                if let Err(failed) = task.await {
-                    error!(%failed, "the QUIC endpoint failed");
+                if let Err(join_error) = task.await {
+                    error!(failed = %join_error, "the QUIC endpoint failed");
                 }
-                ended.send_replace(true);
+                driver_exited.send_replace(true);
             });
         }
     }
@@ -58,15 +58,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_end_of_the_first_task_is_told_and_of_no_other() {
-        let (runtime, mut ended) = WatchedRuntime::new();
+    async fn only_the_exit_of_the_first_task_is_reported() {
+        let (runtime, mut driver_exited) = WatchedRuntime::new();
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         runtime.spawn(Box::pin(async move { panic!("{:?}", stopped.await) }));
         let (done, other) = tokio::sync::oneshot::channel::<()>();
         runtime.spawn(Box::pin(async move { drop(done) }));
         other.await.unwrap_err();
-        assert!(!*ended.borrow());
+        assert!(!*driver_exited.borrow());
         drop(stop);
-        ended.wait_for(|ended| *ended).await.unwrap();
+        driver_exited.wait_for(|has_exited| *has_exited).await.unwrap();
     }
 }

@@ -1,5 +1,5 @@
-//! TLS on both sides: 1.3 only, no resumption (a resumed session would skip the certificates), no 0-RTT (its data
-//! can be replayed).
+//! The TLS configuration of both sides. It allows only TLS 1.3. Resumption is disabled because a resumed session would
+//! skip the certificates, and 0-RTT because its data can be replayed.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::{Access, ExpectedPeer, UntrustedPeer};
 use crate::Plane;
-use crate::identity::{Identity, Peer, ca, named};
+use crate::identity::{Identity, Peer, ca, certificate_info};
 
 const VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
@@ -41,15 +41,15 @@ fn roots<'a>(
 /// A client certificate is requested and verified if present. Whether one is required is checked once the plane is
 /// known.
 pub(super) fn server(identity: &Identity, planes: &[Plane]) -> Result<QuicServerConfig, rustls::Error> {
-    let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(identity.trusted())?), provider())
+    let client_verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(identity.trusted())?), provider())
         .allow_unauthenticated()
         .build()
         .map_err(|error| rustls::Error::General(error.to_string()))?;
-    let clients: Arc<dyn ClientCertVerifier> =
-        if planes.contains(&Plane::Agent) { Arc::new(RenewalVerifier(clients)) } else { clients };
+    let client_verifier: Arc<dyn ClientCertVerifier> =
+        if planes.contains(&Plane::Agent) { Arc::new(RenewalVerifier(client_verifier)) } else { client_verifier };
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(VERSIONS)?
-        .with_client_cert_verifier(clients)
+        .with_client_cert_verifier(client_verifier)
         .with_single_cert(identity.chain(), identity.private_key())?;
     config.alpn_protocols = planes.iter().map(|plane| plane.alpn().to_vec()).collect();
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -78,7 +78,7 @@ impl ClientCertVerifier for RenewalVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let node = named(end_entity).filter(|found| matches!(found.peer, Peer::Node { .. }));
+        let node = certificate_info(end_entity).filter(|found| matches!(found.peer, Peer::Node { .. }));
         let seconds = node.map_or(now.as_secs(), |node| now.as_secs().min(node.not_after.0 / 1000));
         self.0.verify_client_cert(end_entity, intermediates, UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
     }
@@ -106,14 +106,14 @@ impl ClientCertVerifier for RenewalVerifier {
     }
 }
 
-/// The configuration for one dial. If the server has an unexpected identity, `stranger` records it.
+/// The configuration for one dial. If the server has an unexpected identity, `verification_error` records it.
 pub(super) fn client(
     access: &Access,
     plane: Plane,
-    wanted: ExpectedPeer,
-    stranger: Arc<OnceLock<UntrustedPeer>>,
+    expected: ExpectedPeer,
+    verification_error: Arc<OnceLock<UntrustedPeer>>,
 ) -> Result<QuicClientConfig, rustls::Error> {
-    let verifier = Arc::new(Verifier { access: access.clone(), wanted, stranger });
+    let verifier = Arc::new(ServerVerifier { access: access.clone(), expected, verification_error });
     let config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(VERSIONS)?
         .dangerous()
@@ -132,77 +132,84 @@ pub(super) fn client(
 /// Verifies that the server is the expected node of the cluster. Host names are not checked: a node is identified by
 /// its ID, regardless of its address.
 #[derive(Debug)]
-struct Verifier {
+struct ServerVerifier {
     access: Access,
-    wanted: ExpectedPeer,
-    stranger: Arc<OnceLock<UntrustedPeer>>,
+    expected: ExpectedPeer,
+    verification_error: Arc<OnceLock<UntrustedPeer>>,
 }
 
-impl Verifier {
-    fn check(
+impl ServerVerifier {
+    /// Records the reason for the dialer, which otherwise sees only a failed handshake.
+    fn reject(&self, reason: UntrustedPeer) -> rustls::Error {
+        // The first error is the cause, and a handshake has only one check.
+        let _ = self.verification_error.set(reason);
+        rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
+    }
+
+    fn verify(
         &self,
         certificate: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        let refuse = |stranger: UntrustedPeer| {
-            // The first error is the cause, and a handshake has only one check.
-            let _ = self.stranger.set(stranger);
-            rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
-        };
         let roots = match &self.access {
             Access::Certificate(identity) => roots(identity.trusted())?,
             Access::Token(token) => {
-                let pinned = |der: &&CertificateDer<'_>| ca::fingerprint(der) == Some(token.authority);
-                let Some(root) = others.iter().find(pinned) else {
-                    return Err(refuse(UntrustedPeer::OtherAuthority));
+                let Some(root) = intermediates.iter().find(|der| ca::fingerprint(der) == Some(token.authority)) else {
+                    return Err(self.reject(UntrustedPeer::OtherCa));
                 };
                 roots([&root.clone().into_owned()])?
             }
         };
+
         let parsed = ParsedCertificate::try_from(certificate)?;
         let algorithms = provider().signature_verification_algorithms;
         if let Err(error) = verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms.all) {
-            return Err(refuse(match error {
-                rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => UntrustedPeer::OtherAuthority,
-                other => {
-                    untimely(&other, certificate, now).unwrap_or_else(|| UntrustedPeer::Certificate(other.to_string()))
-                }
+            return Err(self.reject(match error {
+                rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => UntrustedPeer::OtherCa,
+                other => validity_error(&other, certificate, now)
+                    .unwrap_or_else(|| UntrustedPeer::Certificate(other.to_string())),
             }));
         }
-        let Some(found) = named(certificate) else {
-            return Err(refuse(UntrustedPeer::Nobody));
+
+        let Some(found) = certificate_info(certificate) else {
+            return Err(self.reject(UntrustedPeer::NoIdentity));
         };
         if let Access::Certificate(identity) = &self.access
             && identity.cluster() != found.cluster
         {
-            return Err(refuse(UntrustedPeer::OtherAuthority));
+            return Err(self.reject(UntrustedPeer::OtherCa));
         }
-        let right = match (&found.peer, self.wanted) {
+
+        let is_expected = match (&found.peer, self.expected) {
             (Peer::Node { .. }, ExpectedPeer::Anyone) => true,
             (Peer::Node { raft, .. }, ExpectedPeer::Control) => raft.is_some(),
-            (Peer::Node { node, .. }, ExpectedPeer::Node(wanted)) => *node == wanted,
-            (Peer::Node { raft, .. }, ExpectedPeer::Raft(wanted)) => *raft == Some(wanted),
+            (Peer::Node { node, .. }, ExpectedPeer::Node(expected)) => *node == expected,
+            (Peer::Node { raft, .. }, ExpectedPeer::Raft(expected)) => *raft == Some(expected),
             (Peer::User { .. } | Peer::Anonymous, _) => false,
         };
-        if right { Ok(()) } else { Err(refuse(UntrustedPeer::Other { found: found.peer, wanted: self.wanted })) }
+        if is_expected {
+            Ok(())
+        } else {
+            Err(self.reject(UntrustedPeer::Other { found: found.peer, expected: self.expected }))
+        }
     }
 }
 
 /// Detects errors caused by a wrong clock on either machine.
-fn untimely(error: &rustls::Error, certificate: &CertificateDer<'_>, now: UnixTime) -> Option<UntrustedPeer> {
+fn validity_error(error: &rustls::Error, certificate: &CertificateDer<'_>, now: UnixTime) -> Option<UntrustedPeer> {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
-    let rustls::Error::InvalidCertificate(fault) = error else { return None };
+    let rustls::Error::InvalidCertificate(certificate_error) = error else { return None };
     let clock = Timestamp(now.as_secs().saturating_mul(1000));
-    let found = named(certificate)?;
-    match fault {
+    let found = certificate_info(certificate)?;
+    match certificate_error {
         NotValidYet | NotValidYetContext { .. } => Some(UntrustedPeer::TooEarly { clock, from: found.not_before }),
         Expired | ExpiredContext { .. } => Some(UntrustedPeer::TooLate { clock, until: found.not_after }),
         _ => None,
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -211,7 +218,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.check(end_entity, intermediates, now).map(|()| ServerCertVerified::assertion())
+        self.verify(end_entity, intermediates, now).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

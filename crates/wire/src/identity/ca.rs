@@ -19,9 +19,10 @@ use super::token::Fingerprint;
 use super::{Peer, uris};
 
 /// The lifetime of the CA; its key is replaced much earlier.
-const AUTHORITY_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
-/// Short, because there is no revocation list: an expired certificate is valid only for its own renewal by a member.
+/// The lifetime of a node certificate. It is short because there is no revocation list: an expired certificate is valid
+/// only for its own renewal by a member.
 pub const NODE_CERTIFICATE_LIFE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Certificates are backdated by this much, so that they are valid on a node whose clock is behind.
@@ -32,11 +33,11 @@ pub enum AuthorityError {
     #[error("the certificate request cannot be read or its signature is invalid")]
     Request(#[source] rcgen::Error),
     #[error("the key in the certificate request is not an ECDSA P-256 key")]
-    KeyKind,
+    KeyAlgorithm,
     #[error("the CA key does not match its certificate")]
     Mismatch,
     #[error("the CA key or certificate is corrupt")]
-    Damaged,
+    Corrupt,
 }
 
 /// The CA's response to a certificate request: the certificate and the CAs to trust from now on.
@@ -58,6 +59,7 @@ impl fmt::Debug for ServerCertificate {
     }
 }
 
+/// The cluster's certificate authority, with its private key.
 pub struct Authority {
     cluster: ClusterId,
     certificate: CertificateDer<'static>,
@@ -66,21 +68,24 @@ pub struct Authority {
 }
 
 impl Authority {
+    /// Generates a key and a self-signed CA certificate.
     pub fn create(cluster: ClusterId, now: Timestamp) -> Authority {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the operating system gives random bytes");
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, format!("orca cluster {cluster}"));
         params.subject_alt_names = vec![uri(format!("spiffe://{cluster}"))];
-        // No intermediate CAs.
+
+        // A path length of zero forbids intermediate CAs.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.not_before = date_time_ymd(1970, 1, 1) + begin(now);
-        params.not_after = date_time_ymd(1970, 1, 1) + end(now, AUTHORITY_LIFE);
+        params.not_before = date_time_ymd(1970, 1, 1) + validity_start(now);
+        params.not_after = date_time_ymd(1970, 1, 1) + validity_end(now, CA_LIFETIME);
+
         let certificate = params.self_signed(&key).expect("a certificate of fixed form can be written");
         let certificate = certificate.der().clone();
         let key = Zeroizing::new(key.serialize_der());
-        Authority::open(&certificate, &key).expect("what was just made can be opened")
+        Authority::open(&certificate, &key).expect("a newly generated CA is valid")
     }
 
     /// Restores a CA from the results of [`certificate`](Authority::certificate) and [`key`](Authority::key).
@@ -88,17 +93,19 @@ impl Authority {
         let certificate = CertificateDer::from(certificate.to_vec());
         let cluster = uris(&certificate)
             .and_then(|uris| match uris.as_slice() {
-                [one] => one.strip_prefix("spiffe://")?.parse().ok(),
+                [only] => only.strip_prefix("spiffe://")?.parse().ok(),
                 _ => None,
             })
-            .ok_or(AuthorityError::Damaged)?;
-        let fingerprint = fingerprint(&certificate).ok_or(AuthorityError::Damaged)?;
+            .ok_or(AuthorityError::Corrupt)?;
+
+        let fingerprint = fingerprint(&certificate).ok_or(AuthorityError::Corrupt)?;
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(key), &PKCS_ECDSA_P256_SHA256)
-            .map_err(|_| AuthorityError::Damaged)?;
+            .map_err(|_| AuthorityError::Corrupt)?;
         if fingerprint != fingerprint_of_key(&key) {
             return Err(AuthorityError::Mismatch);
         }
-        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(|_| AuthorityError::Damaged)?;
+
+        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(|_| AuthorityError::Corrupt)?;
         Ok(Authority { cluster, certificate, fingerprint, issuer })
     }
 
@@ -119,7 +126,7 @@ impl Authority {
         self.fingerprint
     }
 
-    /// Certifies the key of the request as this node's. `raft` makes it a voter.
+    /// Certifies the key of the request as this node's. With a `raft` ID, the node is certified as a voter.
     pub fn issue_node(
         &self,
         request: &[u8],
@@ -136,18 +143,19 @@ impl Authority {
         &self,
         request: &[u8],
         token: TokenId,
-        life: Duration,
+        lifetime: Duration,
         now: Timestamp,
     ) -> Result<Issued, AuthorityError> {
-        self.issue(request, &Peer::User { token }, &[ExtendedKeyUsagePurpose::ClientAuth], life, now)
+        self.issue(request, &Peer::User { token }, &[ExtendedKeyUsagePurpose::ClientAuth], lifetime, now)
     }
 
     /// Issues a key and an HTTPS server certificate for these names and addresses. It does not identify a node on any
     /// plane.
     pub fn issue_server(&self, names: &[String], now: Timestamp) -> ServerCertificate {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the operating system gives random bytes");
-        let names: Vec<_> = names.iter().filter_map(|name| alternative(name)).collect();
-        let params = leaf("orca HTTP API", names, &[ExtendedKeyUsagePurpose::ServerAuth], NODE_CERTIFICATE_LIFE, now);
+        let names: Vec<_> = names.iter().filter_map(|name| subject_alt_name(name)).collect();
+        let params =
+            leaf_params("orca HTTP API", names, &[ExtendedKeyUsagePurpose::ServerAuth], NODE_CERTIFICATE_LIFE, now);
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate of fixed form can be written");
         let chain = vec![certificate.der().clone(), self.certificate.clone()];
         ServerCertificate { chain, key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
@@ -158,17 +166,18 @@ impl Authority {
         request: &[u8],
         peer: &Peer,
         usages: &[ExtendedKeyUsagePurpose],
-        life: Duration,
+        lifetime: Duration,
         now: Timestamp,
     ) -> Result<Issued, AuthorityError> {
         // Parsing verifies the signature, which proves that the sender holds the private key.
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))
             .map_err(AuthorityError::Request)?;
         if *request.public_key.algorithm() != PKCS_ECDSA_P256_SHA256 {
-            return Err(AuthorityError::KeyKind);
+            return Err(AuthorityError::KeyAlgorithm);
         }
+
         let names = peer.uris(self.cluster).into_iter().map(uri).collect();
-        let params = leaf(&peer.to_string(), names, usages, life, now);
+        let params = leaf_params(&peer.to_string(), names, usages, lifetime, now);
         let certificate = params.signed_by(&request.public_key, &self.issuer).map_err(AuthorityError::Request)?;
         Ok(Issued {
             certificate: Opaque(certificate.der().to_vec()),
@@ -186,11 +195,11 @@ impl fmt::Debug for Authority {
     }
 }
 
-fn leaf(
+fn leaf_params(
     name: &str,
     names: Vec<SanType>,
     usages: &[ExtendedKeyUsagePurpose],
-    life: Duration,
+    lifetime: Duration,
     now: Timestamp,
 ) -> CertificateParams {
     let mut params = CertificateParams::default();
@@ -201,15 +210,19 @@ fn leaf(
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = usages.to_vec();
     params.use_authority_key_identifier_extension = true;
-    params.not_before = date_time_ymd(1970, 1, 1) + begin(now);
-    params.not_after = date_time_ymd(1970, 1, 1) + end(now, life);
+    params.not_before = date_time_ymd(1970, 1, 1) + validity_start(now);
+    params.not_after = date_time_ymd(1970, 1, 1) + validity_end(now, lifetime);
     params
 }
 
 /// Converts a name or address to a subject alternative name, if it is valid as one.
-fn alternative(name: &str) -> Option<SanType> {
-    let dns_name = || DnsName::try_from(name).ok().and_then(|_| Some(SanType::DnsName(name.try_into().ok()?)));
-    name.parse().map(SanType::IpAddress).ok().or_else(dns_name)
+fn subject_alt_name(name: &str) -> Option<SanType> {
+    if let Ok(address) = name.parse() {
+        return Some(SanType::IpAddress(address));
+    }
+
+    DnsName::try_from(name).ok()?;
+    Some(SanType::DnsName(name.try_into().ok()?))
 }
 
 /// The fingerprint of a certificate's public key; `None` if the bytes are not a certificate.
@@ -231,11 +244,11 @@ fn uri(text: String) -> SanType {
     SanType::URI(text.try_into().expect("ids are ASCII"))
 }
 
-/// The start of validity, as time since 1970 like [`end`].
-fn begin(now: Timestamp) -> Duration {
+/// The start of validity, as the time since 1970, like [`validity_end`].
+fn validity_start(now: Timestamp) -> Duration {
     Duration::from_millis((now - CLOCK_BEHIND_MAX).0)
 }
 
-fn end(now: Timestamp, life: Duration) -> Duration {
-    Duration::from_millis((now + life).0)
+fn validity_end(now: Timestamp, lifetime: Duration) -> Duration {
+    Duration::from_millis((now + lifetime).0)
 }

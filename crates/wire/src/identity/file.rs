@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
-/// Largest key file read: a chain of certificates is a few KiB.
+/// Maximum size of a key file. A chain of certificates is a few KiB.
 const FILE_LENGTH_MAX: u64 = 256 * 1024;
 
 #[derive(Debug, thiserror::Error)]
@@ -41,22 +41,26 @@ pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, PrivateFileError> {
 
 /// Reads a file that may be larger than a key file.
 pub fn read_within(path: &Path, max: u64) -> Result<Zeroizing<Vec<u8>>, PrivateFileError> {
-    let failed = |source: io::Error| match source.kind() {
-        io::ErrorKind::NotFound => PrivateFileError::Missing { path: path.to_owned() },
-        _ => PrivateFileError::Read { path: path.to_owned(), source },
-    };
-    let file = File::open(path).map_err(failed)?;
+    let file = File::open(path).map_err(|source| read_error(path, source))?;
     // Checks the open file, because the path may be replaced in between.
-    let mode = file.metadata().map_err(failed)?.permissions().mode() & 0o7777;
+    let mode = file.metadata().map_err(|source| read_error(path, source))?.permissions().mode() & 0o7777;
     if mode & 0o077 != 0 {
         return Err(PrivateFileError::Open { path: path.to_owned(), mode });
     }
+
     let mut bytes = Zeroizing::new(Vec::new());
-    file.take(max.saturating_add(1)).read_to_end(&mut bytes).map_err(failed)?;
+    file.take(max.saturating_add(1)).read_to_end(&mut bytes).map_err(|source| read_error(path, source))?;
     if bytes.len() as u64 > max {
         return Err(PrivateFileError::TooLarge { path: path.to_owned(), max });
     }
     Ok(bytes)
+}
+
+fn read_error(path: &Path, source: io::Error) -> PrivateFileError {
+    match source.kind() {
+        io::ErrorKind::NotFound => PrivateFileError::Missing { path: path.to_owned() },
+        _ => PrivateFileError::Read { path: path.to_owned(), source },
+    }
 }
 
 /// Creates or replaces the file atomically. Concurrently or after a crash, a reader sees either the old or the new
@@ -76,12 +80,13 @@ fn write(path: &Path, bytes: &[u8], publish: impl FnOnce(&Path) -> io::Result<()
         Some(parent) if parent != Path::new("") => parent,
         _ => Path::new("."),
     };
+
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(format!(".{}.new", std::process::id()));
     let temporary = PathBuf::from(temporary);
     let publish = || {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        // Left by a killed process with the same ID; no other process writes to this name.
+        // A killed process with the same ID may have left the file; no other process writes to this name.
         match fs::remove_file(&temporary) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -93,8 +98,9 @@ fn write(path: &Path, bytes: &[u8], publish: impl FnOnce(&Path) -> io::Result<()
         // The new name is durable only once its directory is.
         File::open(directory)?.sync_all()
     };
+
     publish().map_err(|source| {
-        // Best effort: the error that matters is the first.
+        // A failed cleanup is ignored, so that the original error is reported.
         let _ = fs::remove_file(&temporary);
         match source.kind() {
             io::ErrorKind::AlreadyExists => PrivateFileError::Exists { path: path.to_owned() },
@@ -108,19 +114,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_file_is_for_its_owner_only_and_never_half_written() {
+    fn a_key_file_is_private_and_written_atomically() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("keys/one");
         assert!(matches!(read(&path), Err(PrivateFileError::Missing { .. })));
+
         create(&path, b"first").unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::metadata(path.parent().unwrap()).unwrap().permissions().mode() & 0o777, 0o700);
         assert!(matches!(create(&path, b"second"), Err(PrivateFileError::Exists { .. })));
         assert_eq!(read(&path).unwrap().as_slice(), b"first");
+
         replace(&path, b"second").unwrap();
         assert_eq!(read(&path).unwrap().as_slice(), b"second");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 1, "no temporary file stays");
+
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
         assert!(read(&path).unwrap_err().to_string().contains("chmod 600"));
     }

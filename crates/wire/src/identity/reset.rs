@@ -11,6 +11,7 @@ use aws_lc_rs::hmac;
 pub struct ResetKey(pub(crate) Arc<hmac::Key>);
 
 impl ResetKey {
+    /// Derives the key from a secret of the node that persists across restarts.
     pub(crate) fn derive(secret: &[u8]) -> ResetKey {
         let key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), b"orca.mesh-reset.v1");
         ResetKey(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, key.as_ref())))

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 use super::file::{self, PrivateFileError};
 use super::reset::ResetKey;
 
-/// Keeps these ciphertexts apart from any other use of HPKE.
+/// The HPKE `info` value, which separates these ciphertexts from any other use of HPKE.
 const INFO: &[u8] = b"orca.seal.v1";
 
 /// The length of an X25519 public key, and of the prefix that HPKE adds to the ciphertext.
@@ -30,7 +30,7 @@ pub enum SealError {
     #[error("the sealed value is for another node or another purpose, or is corrupt")]
     Sealed,
     #[error("{} is corrupt; remove it and the node's identity, and join again", path.display())]
-    Damaged { path: PathBuf },
+    Corrupt { path: PathBuf },
     #[error("the sealing key {} of this node is missing; restore it, or remove the node and join again", path.display())]
     Missing { path: PathBuf },
     #[error(transparent)]
@@ -47,13 +47,14 @@ pub fn key_context(cluster: ClusterId, node: NodeId, name: &KeyName) -> String {
     format!("orca.goal-key.v1|{cluster}|{node}|{name}")
 }
 
-/// Seals for the holder of the private key, together with a context that opening must repeat.
-pub fn seal(to: &SealingPublicKey, context: &[u8], plaintext: &[u8]) -> Result<Sealed, SealError> {
-    if to.0.0.len() != PUBLIC_KEY_LENGTH {
+/// Encrypts for the holder of the private key. Decryption requires the same context.
+pub fn seal(recipient: &SealingPublicKey, context: &[u8], plaintext: &[u8]) -> Result<Sealed, SealError> {
+    if recipient.0.0.len() != PUBLIC_KEY_LENGTH {
         return Err(SealError::PublicKey);
     }
-    let (secret, ciphertext) =
-        SUITE.seal(INFO, context, plaintext, &HpkePublicKey(to.0.0.clone())).map_err(|_| SealError::PublicKey)?;
+    let (secret, ciphertext) = SUITE
+        .seal(INFO, context, plaintext, &HpkePublicKey(recipient.0.0.clone()))
+        .map_err(|_| SealError::PublicKey)?;
     let mut bytes = secret.0;
     bytes.extend_from_slice(&ciphertext);
     Ok(Sealed(Opaque(bytes)))
@@ -80,13 +81,13 @@ impl SealingKey {
     pub fn load_or_create(directory: &Path) -> Result<SealingKey, SealError> {
         let path = SealingKey::file(directory);
         match file::read(&path) {
-            Ok(text) => SealingKey::parse(&text).ok_or(SealError::Damaged { path }),
+            Ok(text) => SealingKey::parse(&text).ok_or(SealError::Corrupt { path }),
             Err(PrivateFileError::Missing { .. }) => {
                 if let Ok(path) = std::fs::read_link(&path) {
                     return Err(SealError::Missing { path });
                 }
                 let key = SealingKey::generate();
-                file::create(&path, key.text().as_bytes())?;
+                file::create(&path, key.to_pem().as_bytes())?;
                 Ok(key)
             }
             Err(error) => Err(error.into()),
@@ -102,6 +103,7 @@ impl SealingKey {
         ResetKey::derive(self.private.secret_bytes())
     }
 
+    /// Decrypts a value that was sealed for this key with this context.
     pub fn open(&self, context: &[u8], sealed: &Sealed) -> Result<Zeroizing<Vec<u8>>, SealError> {
         let bytes = &sealed.0.0;
         let (secret, ciphertext) = bytes.split_at_checked(PUBLIC_KEY_LENGTH).ok_or(SealError::Sealed)?;
@@ -111,11 +113,11 @@ impl SealingKey {
             .map_err(|_| SealError::Sealed)
     }
 
-    /// Private half, then public half, in one block.
-    fn text(&self) -> Zeroizing<String> {
-        let mut both = self.private.secret_bytes().to_vec();
-        both.extend_from_slice(&self.public.0.0);
-        Zeroizing::new(pem::encode(&pem::Pem::new(TAG, both)))
+    /// Encodes the private key followed by the public key as one PEM block.
+    fn to_pem(&self) -> Zeroizing<String> {
+        let mut key_bytes = self.private.secret_bytes().to_vec();
+        key_bytes.extend_from_slice(&self.public.0.0);
+        Zeroizing::new(pem::encode(&pem::Pem::new(TAG, key_bytes)))
     }
 
     fn parse(text: &[u8]) -> Option<SealingKey> {
@@ -124,10 +126,12 @@ impl SealingKey {
         if block.tag() != TAG || public.len() != PUBLIC_KEY_LENGTH || private.len() != public.len() {
             return None;
         }
+
         let key = SealingKey {
             public: SealingPublicKey(Opaque(public.to_vec())),
             private: HpkePrivateKey::from(private.to_vec()),
         };
+
         // A mismatched key pair would lose every secret sealed from now on.
         let sealed = seal(&key.public, TAG.as_bytes(), b"").ok()?;
         key.open(TAG.as_bytes(), &sealed).ok()?;
@@ -148,24 +152,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_node_it_was_sealed_for_opens_it_and_only_in_its_place() {
-        let (key, other) = (SealingKey::generate(), SealingKey::generate());
+    fn a_sealed_value_opens_only_with_its_key_and_context() {
+        let key = SealingKey::generate();
+        let other = SealingKey::generate();
         let cluster = ClusterId(1);
         let context = secret_context(cluster, NodeId(3), &"web/DB".parse().unwrap());
         let sealed = seal(key.public(), context.as_bytes(), b"hunter2").unwrap();
         assert_eq!(key.open(context.as_bytes(), &sealed).unwrap().as_slice(), b"hunter2");
         assert!(other.open(context.as_bytes(), &sealed).is_err());
-        for elsewhere in [
+
+        for other_context in [
             secret_context(cluster, NodeId(4), &"web/DB".parse().unwrap()),
             secret_context(cluster, NodeId(3), &"web/DB2".parse().unwrap()),
             secret_context(cluster, NodeId(3), &"DB".parse().unwrap()),
             secret_context(ClusterId(2), NodeId(3), &"web/DB".parse().unwrap()),
         ] {
-            assert!(key.open(elsewhere.as_bytes(), &sealed).is_err(), "{elsewhere}");
+            assert!(key.open(other_context.as_bytes(), &sealed).is_err(), "{other_context}");
         }
+
         for length in 0..sealed.0.0.len() {
-            let cut = Sealed(Opaque(sealed.0.0[..length].to_vec()));
-            assert!(key.open(context.as_bytes(), &cut).is_err());
+            let truncated = Sealed(Opaque(sealed.0.0[..length].to_vec()));
+            assert!(key.open(context.as_bytes(), &truncated).is_err());
         }
         assert!(seal(&SealingPublicKey(Opaque(vec![1; 31])), b"", b"").is_err());
     }
@@ -174,7 +181,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn what_was_not_sealed_does_not_open(
+        fn random_or_modified_ciphertext_does_not_open(
             bytes in prop::collection::vec(any::<u8>(), 0..120), at in any::<prop::sample::Index>(), bits in 1u8..,
         ) {
             let key = SealingKey::generate();
@@ -195,6 +202,6 @@ mod tests {
         let sealed = seal(first.public(), b"c", b"x").unwrap();
         assert_eq!(second.open(b"c", &sealed).unwrap().as_slice(), b"x");
         file::replace(&directory.path().join(FILE), b"nonsense").unwrap();
-        assert!(matches!(SealingKey::load_or_create(directory.path()), Err(SealError::Damaged { .. })));
+        assert!(matches!(SealingKey::load_or_create(directory.path()), Err(SealError::Corrupt { .. })));
     }
 }

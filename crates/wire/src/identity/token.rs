@@ -30,7 +30,7 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// 256 random bits. Can be compared with its hash and sent, and not printed.
+/// The secret part of a token: 256 random bits. It can be compared with its hash and sent, but not printed.
 #[derive(Clone)]
 pub struct TokenSecret(Zeroizing<[u8; 32]>);
 
@@ -71,15 +71,15 @@ pub struct Token {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     #[error("a token has the form {PREFIX}.<id>.<secret>.<fingerprint>; copy all of it, on one line")]
-    Form,
+    Format,
     #[error("the token's id, secret or fingerprint is malformed; copy all of it, on one line")]
-    Damaged,
+    InvalidPart,
 }
 
 impl Token {
     /// A new token for the cluster with this CA. Its permissions are stored in the [`State`](orca_model::state::State).
     pub fn create(authority: Fingerprint) -> Token {
-        // 32 characters, so that the modulo below is unbiased.
+        // The alphabet has 32 characters, so that the modulo below is unbiased.
         const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
         let id: String = random::<TOKEN_ID_LENGTH>().iter().map(|b| ALPHABET[usize::from(b % 32)] as char).collect();
         Token {
@@ -102,25 +102,26 @@ impl FromStr for Token {
         let (Some(PREFIX), Some(id), Some(secret), Some(authority), None) =
             (parts.next(), parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err(TokenError::Form);
+            return Err(TokenError::Format);
         };
+
         Ok(Token {
-            id: id.parse().map_err(|_| TokenError::Damaged)?,
-            secret: TokenSecret::parse(secret).ok_or(TokenError::Damaged)?,
-            authority: Fingerprint(decode(authority).ok_or(TokenError::Damaged)?),
+            id: id.parse().map_err(|_| TokenError::InvalidPart)?,
+            secret: TokenSecret::parse(secret).ok_or(TokenError::InvalidPart)?,
+            authority: Fingerprint(decode(authority).ok_or(TokenError::InvalidPart)?),
         })
     }
 }
 
 fn decode(text: &str) -> Option<[u8; 32]> {
     let mut bytes = [0; 32];
-    // One byte longer than the text may decode to, so that a longer one is an error and not a panic.
-    let mut space = Zeroizing::new([0; 33]);
-    let length = URL_SAFE_NO_PAD.decode_slice(text, &mut *space).ok()?;
+    // The buffer has one extra byte, so that an overlong text causes an error instead of a panic.
+    let mut buffer = Zeroizing::new([0; 33]);
+    let length = URL_SAFE_NO_PAD.decode_slice(text, &mut *buffer).ok()?;
     if length != bytes.len() {
         return None;
     }
-    bytes.copy_from_slice(&space[..length]);
+    bytes.copy_from_slice(&buffer[..length]);
     Some(bytes)
 }
 
@@ -137,21 +138,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_survives_its_text_and_hides_its_secret() {
+    fn a_token_round_trips_as_text_and_debug_hides_its_secret() {
         let token = Token::create(Fingerprint([7; 32]));
         let text = token.reveal();
-        let read: Token = format!(" {}\n", text.as_str()).parse().unwrap();
-        assert_eq!((&read.id, read.authority), (&token.id, token.authority));
-        assert!(read.secret.matches(&token.secret.hash()));
-        assert!(!read.secret.matches(&Token::create(Fingerprint([7; 32])).secret.hash()));
+        let parsed: Token = format!(" {}\n", text.as_str()).parse().unwrap();
+        assert_eq!((&parsed.id, parsed.authority), (&token.id, token.authority));
+        assert!(parsed.secret.matches(&token.secret.hash()));
+        assert!(!parsed.secret.matches(&Token::create(Fingerprint([7; 32])).secret.hash()));
         assert!(!format!("{token:?}").contains(token.secret.reveal().as_str()));
     }
 
     #[test]
-    fn a_damaged_token_is_refused() {
+    fn a_malformed_token_is_rejected() {
         let text = Token::create(Fingerprint([7; 32])).reveal();
-        assert_eq!("orca2.a.b.c".parse::<Token>().unwrap_err(), TokenError::Form);
-        assert_eq!(format!("{}.x", text.as_str()).parse::<Token>().unwrap_err(), TokenError::Form);
+        assert_eq!("orca2.a.b.c".parse::<Token>().unwrap_err(), TokenError::Format);
+        assert_eq!(format!("{}.x", text.as_str()).parse::<Token>().unwrap_err(), TokenError::Format);
         for end in 0..text.len() {
             assert!(text[..end].parse::<Token>().is_err(), "cut at {end}");
         }
@@ -160,13 +161,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_a_token_in_one_way_or_none(
+        fn a_parsed_token_formats_to_the_same_text(
             parts in prop::collection::vec(prop_oneof!["[A-Za-z0-9_-]{43}", "[a-km-np-z2-9]{0,12}", "\\PC{0,50}"], 0..5),
         ) {
             let text = format!("{PREFIX}.{}", parts.join("."));
             if let Ok(token) = text.parse::<Token>() {
-                let said = token.reveal();
-                prop_assert_eq!(said.as_str(), text.trim());
+                let revealed = token.reveal();
+                prop_assert_eq!(revealed.as_str(), text.trim());
             }
         }
 

@@ -19,7 +19,7 @@ use super::backup::BackupRpc;
 use super::volume::TransferRpc;
 use crate::identity::Issued;
 
-/// The beginning of the reason with which a server refuses a node that was removed. The node then stops its replicas.
+/// The prefix of the reason with which a server refuses a node that was removed. The node then stops its replicas.
 pub const REMOVED_PREFIX: &str = "this node was removed from the cluster";
 /// The reason with which a server refuses a second machine that has the identity of a connected node.
 pub const CLONED: &str = "this machine is a clone: another one already uses the identity of this node; stop Orca here, \
@@ -27,66 +27,70 @@ pub const CLONED: &str = "this machine is a clone: another one already uses the 
 /// The file that a clone writes next to its identity. While it exists, the machine is not a member.
 pub const CLONE_MARKER: &str = "cloned";
 
-/// The first message of an agent. Which node it is, its certificate says.
+/// The first message of an agent. Its certificate identifies the node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Attach {
     pub version: String,
-    /// Of a server: `host:port` at which others reach it now.
+    /// The current `host:port` of the node, if it is a server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// Differs between two machines, and between two boots of one.
+    /// An identifier that differs between machines, and between boots of one machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
-    /// It was refused as a clone before, and connects only to be reported.
+    /// The machine was refused as a clone before, and connects only to be reported.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_clone: bool,
 }
 
+/// A message from a server on the session stream.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ToAgent {
     Goal(Box<DesiredState>),
-    /// To be applied to the desired state before it on this stream.
+    /// A delta against the previous desired state on this stream.
     GoalChanges(Box<DesiredStateDelta>),
-    /// This server leads from now on, and needs reports: the first whole.
+    /// This server is now the leader and needs reports. The first report must be complete.
     Leads,
-    /// This server no longer leads, and needs only signs of life.
+    /// This server is no longer the leader, and needs only heartbeats.
     Follows,
     /// All servers, by node, with the `host:port` at which each is reached.
     Servers(BTreeMap<NodeId, String>),
 }
 
+/// A message from an agent on the session stream.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FromAgent {
     Report(Box<Observed>),
-    /// To be applied to the report before it on this stream.
+    /// A delta against the previous report on this stream.
     Changes(Box<ReportDelta>),
-    /// A sign of life. Should this server come to lead, it knows that the node was there.
+    /// A heartbeat. If this server becomes the leader, it knows that the node was reachable.
     Here,
 }
 
-/// What an agent asks of a server, one stream each.
+/// A request from an agent to a server. Each has its own stream.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AgentRequest {
     Attach(Attach),
-    /// The bytes of a module, by hex SHA-256. Answered by [`Blob`], then that many raw bytes.
+    /// Fetches a module by hex SHA-256. The response is a [`Blob`], then that many raw bytes.
     Module {
         digest: String,
     },
-    /// An image without a registry, by content ID. The agent is the receiver of an [image transfer](super::image).
+    /// Fetches an image that has no registry, by content ID. The agent is the receiver of an [image
+    /// transfer](super::image).
     Image {
         content: String,
     },
-    /// A new certificate for the node, for this [`KeyRequest`](crate::identity::KeyRequest). Answered by [`Renewed`].
+    /// Requests a new node certificate for this [`KeyRequest`](crate::identity::KeyRequest). The response is a
+    /// [`Renewed`].
     Renew {
         request: Opaque,
     },
-    /// This process is about to stop, and the node expects to be back soon. Answered by [`RestartAck`]. Sent only to a server
-    /// with the feature [`RESTART_NOTICE`](crate::version::RESTART_NOTICE).
+    /// This process is about to stop, and the node expects to be back soon. The response is a [`RestartAck`]. It is
+    /// sent only to a server with the feature [`RESTART_NOTICE`](crate::version::RESTART_NOTICE).
     Restarting {
-        /// It keeps serving until its successor does.
+        /// Whether the process keeps serving until its successor has taken over.
         is_handover: bool,
     },
 }
@@ -95,6 +99,7 @@ pub enum AgentRequest {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct RestartAck;
 
+/// The response to a certificate renewal.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Renewed {
@@ -102,6 +107,7 @@ pub enum Renewed {
     Failed { failed: String },
 }
 
+/// The header that precedes the bytes of a requested module.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Blob {
@@ -109,25 +115,26 @@ pub enum Blob {
     Missing,
 }
 
-/// What a control node asks of an agent on behalf of a person, one stream each.
+/// A request from a control node to an agent on behalf of a user. Each has its own stream.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AgentRpc {
-    /// Answered by [`LogRead`]s until there are no more, or, following, for ever.
+    /// The response is a stream of [`LogRead`]s. It ends with the log, unless the request follows new lines.
     Logs(LogsRpc),
-    /// Which replicas of a service are gone from its node and have lines there still. Answered by [`PastLogs`].
+    /// Lists the removed replicas of a service whose logs the node retains. The response is a [`PastLogs`].
     PastLogs(ServiceName),
-    /// What these names of images mean on its node. Answered by [`Images`].
+    /// Resolves these image names on the node. The response is an [`Images`].
     Images(BTreeSet<String>),
-    /// Answered by [`ExecOutput`]s, the last of which is its exit; [`ExecInput`]s go the other way.
+    /// The response is a stream of [`ExecOutput`]s that ends with the exit code. The caller sends [`ExecInput`]s.
     Exec(ExecRpc),
     /// As [`AgentRpc::Exec`], with a port of the container in place of a command.
     Connect { replica: ReplicaId, port: u16 },
-    /// The output of a container that has not started yet, or its rest after so many bytes. Answered by [`AttachOutput`]s.
+    /// The output of a container that has not started yet, or its output from the offset `resume_at`. The response is a
+    /// stream of [`AttachOutput`]s.
     Attach { replica: ReplicaId, resume_at: Option<u64> },
-    /// Whether its kernel may balance. Answered by [`DataPlaneSwitched`].
+    /// Enables or disables eBPF load balancing on the node. The response is a [`DataPlaneSwitched`].
     TurnDataPlane { on: bool },
-    /// Answered by [`BackupStep`](super::backup::BackupStep)s.
+    /// The response is a stream of [`BackupStep`](super::backup::BackupStep)s.
     Backup(Box<BackupRpc>),
     /// This node's part in a volume move.
     Transfer(Box<TransferRpc>),
@@ -143,14 +150,15 @@ pub enum AgentRpc {
 pub struct LogsRpc {
     pub replica: ReplicaId,
     pub service: ServiceName,
+    /// Whether the replica is a Wasm module instead of a container.
     pub module: bool,
     pub since: Option<Timestamp>,
-    /// Only this many lines, from the end; absent means all.
+    /// The number of lines to read from the end. The default is all lines.
     pub tail: Option<u32>,
     pub follow: bool,
 }
 
-/// Replicas whose lines can be asked for as those of any other.
+/// The removed replicas with retained logs, which can be read like those of running replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PastLogs {
@@ -158,7 +166,7 @@ pub enum PastLogs {
     Failed { failed: String },
 }
 
-/// Of the names that were asked about, those that mean an image.
+/// The requested names that resolve to an image on the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Images {
@@ -166,7 +174,7 @@ pub enum Images {
     Failed { failed: String },
 }
 
-/// How the node serves exposed ports from now on, in words, if it has any.
+/// The response to [`AgentRpc::SetDataPlane`]. It describes how the node now serves its exposed ports, if it has any.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DataPlaneSwitched {
@@ -179,10 +187,11 @@ pub struct ExecRpc {
     pub replica: ReplicaId,
     pub command: Vec<String>,
     pub terminal: Option<Size>,
-    /// Whether anything will be typed.
+    /// Whether the client sends standard input.
     pub stdin: bool,
 }
 
+/// The size of a terminal, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Size {
     pub columns: u16,
@@ -207,12 +216,12 @@ impl LogLine {
     }
 }
 
-/// What comes of a replica's log. An agent of before there was anything but lines sends those just the same.
+/// An item of a log stream. It is untagged, because older agents send bare lines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum LogRead {
     Line(LogLine),
-    /// The last: there is more, and this is why it cannot be had.
+    /// The last item, with the reason why the rest of the log cannot be read.
     Failed {
         failed: String,
     },
@@ -226,7 +235,7 @@ pub enum LogStream {
     Stderr,
 }
 
-/// What is typed, and the window's size.
+/// The standard input of a command, and changes to the size of its terminal.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExecInput {

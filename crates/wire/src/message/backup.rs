@@ -37,11 +37,12 @@ pub struct BackupRpc {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupTask {
-    /// A [`BackupStep::Made`] or [`BackupStep::Failed`] for each volume.
+    /// Backs up the volumes. The response has a [`BackupStep::Created`] or [`BackupStep::Failed`] for each volume.
     Create {
         volumes: BTreeSet<VolumeName>,
         /// The cluster's name.
         host: String,
+        /// How the volumes are kept consistent while they are copied.
         copied: CopyConsistency,
         /// The command to run in a replica before the backup.
         before: Option<(ReplicaId, Vec<String>)>,
@@ -49,7 +50,8 @@ pub enum BackupTask {
         /// The commands of further services that share the volumes.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         more_before: Vec<(ReplicaId, Vec<String>)>,
-        /// From the records. A volume without one is in the Docker volume of its name.
+        /// The recorded location and lineage of each volume. A volume without a record is in the Docker volume of its
+        /// name.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         sources: BTreeMap<VolumeName, (Location, Lineage)>,
         /// The longest pause, if it is not the default.
@@ -71,8 +73,9 @@ pub enum BackupTask {
     Swap {
         volumes: BTreeSet<VolumeName>,
     },
-    /// Restores each snapshot into a new copy and verifies it. A [`BackupStep::Staged`] and a [`BackupStep::Spare`] for each.
-    /// The next task deletes the copies unless it is [`BackupTask::Commit`]. From cluster version 2, like the next two.
+    /// Restores each snapshot into a new copy and verifies it. The response has a [`BackupStep::Staged`] and a
+    /// [`BackupStep::Spare`] for each. The next task deletes the copies unless it is [`BackupTask::Commit`]. This task
+    /// and the next two require cluster version 2.
     StageCopies {
         copies: BTreeMap<VolumeName, Staging>,
     },
@@ -80,7 +83,8 @@ pub enum BackupTask {
     Commit {
         copies: Vec<(Location, Option<Location>)>,
     },
-    /// Restores these snapshots temporarily and runs the check command. A [`BackupStep::Drilled`] for each.
+    /// Restores these snapshots temporarily and runs the check command. The response has a [`BackupStep::Drilled`] for
+    /// each.
     DrillSet {
         snapshots: BTreeMap<VolumeName, String>,
         command: Option<Box<Check>>,
@@ -89,7 +93,8 @@ pub enum BackupTask {
     },
     /// Deletes staged data that is no longer needed.
     Discard,
-    /// A [`BackupStep::Drilled`] for each volume; with `check`, the whole repository is read, too.
+    /// Tests a restore of each volume, and responds with a [`BackupStep::Drilled`] for each. With `check`, it also
+    /// reads the whole repository.
     Drill {
         volumes: BTreeSet<VolumeName>,
         check: bool,
@@ -97,14 +102,15 @@ pub enum BackupTask {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         host: String,
     },
+    /// Deletes the snapshots that the retention policy does not keep.
     Forget {
         keep: RetentionPolicy,
-        /// The cluster's name: backups of others are left alone.
+        /// The cluster's name. Backups of other clusters are not deleted.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         host: String,
     },
     /// Backs up the cluster state, which follows as raw bytes of the given length. The response is a
-    /// [`BackupStep::StateMade`].
+    /// [`BackupStep::StateCreated`].
     CreateState {
         /// The cluster's name.
         host: String,
@@ -117,6 +123,7 @@ pub enum BackupTask {
     },
 }
 
+/// The source and the target of one staged copy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Staging {
     /// The snapshot's ID.
@@ -135,7 +142,7 @@ pub struct Staging {
 pub enum BackupStep {
     /// A human-readable message.
     Note(String),
-    /// A keep-alive: the node is still working. Only for the control node.
+    /// A keep-alive: the node is still working. It is not forwarded to clients.
     #[cfg_attr(feature = "openapi", schemars(skip))]
     Working,
     Progress {
@@ -147,7 +154,7 @@ pub enum BackupStep {
     #[cfg_attr(feature = "openapi", schemars(skip))]
     Listed(Vec<Snapshot>),
     Staged(Snapshot),
-    /// The location of a staged copy. Only for the control node.
+    /// The location of a staged copy. It is not forwarded to clients.
     #[cfg_attr(feature = "openapi", schemars(skip))]
     Spare {
         volume: VolumeName,
@@ -165,7 +172,7 @@ pub enum BackupStep {
     },
     /// The cluster's own state is backed up.
     StateMade(StateBackup),
-    /// Follows [`BackupStep::Listed`] if there are any.
+    /// The state backups. This follows [`BackupStep::Listed`] if there are any.
     #[cfg_attr(feature = "openapi", schemars(skip))]
     StatesListed(Vec<StateBackup>),
     StateFailed {
@@ -178,13 +185,13 @@ pub enum BackupStep {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct BackupList {
-    /// In `restic` syntax; absent without `[backup]`.
+    /// The repository in `restic` syntax. It is absent without `[backup]`.
     pub repository: Option<String>,
     pub volumes: Vec<VolumeBackups>,
     /// State backups of this cluster, then of other clusters that share the repository.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub states: Vec<StateBackups>,
-    /// Where a repository could not be read, and why.
+    /// One message for each place where a repository could not be read, with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unread: Vec<String>,
 }

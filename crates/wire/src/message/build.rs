@@ -56,6 +56,7 @@ pub enum BuildMessage {
     Refused(Box<Refused>),
 }
 
+/// The result of a build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Built {
     pub image: String,
@@ -74,17 +75,19 @@ pub enum BuildOutcome {
     Needed,
 }
 
+/// A request from the leader to a node that builds images.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BuildRpc {
     /// The response is a [`NodeMessage::Ready`] or a [`NodeMessage::Failed`].
     Check,
-    /// As `Check`. A node that is ready then receives a [`Job`], and sends [`NodeMessage`]s.
+    /// Starts like `Check`. A node that is ready then receives a [`Job`], and sends [`NodeMessage`]s.
     Run,
     /// The response is a [`BuildsCleaned`].
     Cleanup(BuildCleanup),
 }
 
+/// The input of a build, which the leader sends to a node that is ready.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Job {
     pub service: ServiceName,
@@ -133,6 +136,7 @@ pub struct BuildCleanup {
     pub dry_run: bool,
 }
 
+/// The bytes that a cleanup freed, and its errors.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildsCleaned {
     pub bytes: u64,

@@ -41,10 +41,10 @@ use crate::identity::Issued;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// What a deploy would do.
+    /// Returns the changes that a deploy would apply.
     Plan(Deploy),
     Deploy(Deploy),
-    /// Which of these modules the cluster lacks, by hex SHA-256.
+    /// Lists those of these modules that the cluster lacks, by hex SHA-256.
     MissingModules {
         digests: Vec<String>,
     },
@@ -60,22 +60,22 @@ pub enum Request {
         /// Includes images that arrived in the last few minutes.
         recent: bool,
     },
-    /// Followed by `size` raw bytes.
+    /// Uploads a module, which follows as `size` raw bytes.
     PutModule {
         digest: String,
         size: u64,
     },
-    /// What setting these would change.
+    /// Returns the changes that these settings would cause.
     PlanSettings(Settings),
     SetSettings(Settings),
     Status {
         service: Option<ServiceName>,
     },
-    /// [`Progress`] whenever something about these services changes, until the stream is closed. If none is named: about any,
-    /// also those that come later.
+    /// Sends a [`Progress`] whenever one of these services changes, until the stream is closed. An empty list selects
+    /// all services, including those created later.
     Watch {
         services: Vec<ServiceName>,
-        /// Only what has changed is to be told after the first time, and only services of which something is different.
+        /// After the first message, sends only the services that have changed.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         changes: bool,
     },
@@ -93,7 +93,8 @@ pub enum Request {
     Events(EventsQuery),
     Logs(LogsQuery),
     Exec(Exec),
-    /// A TCP connection to a replica. The stream is as of [`Request::Exec`], and ends when the replica ends it.
+    /// A TCP connection to a replica. The stream has the format of [`Request::Exec`], and ends when the replica closes
+    /// the connection.
     Connect(Connect),
     Scale {
         service: ServiceName,
@@ -115,7 +116,7 @@ pub enum Request {
     Restart {
         service: ServiceName,
     },
-    /// As restart, but pulls the image again.
+    /// Like a restart, but pulls the image again.
     Redeploy {
         service: ServiceName,
     },
@@ -123,7 +124,8 @@ pub enum Request {
         service: ServiceName,
         volumes: bool,
     },
-    /// A job; with `command`, that in a container of its own, with the image and the settings of the service.
+    /// Runs a job. With `command`, runs that command in a separate container with the image and settings of the
+    /// service.
     RunOnce {
         service: ServiceName,
         command: Vec<String>,
@@ -142,12 +144,12 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         resume: Option<Resume>,
     },
-    /// End it before its end.
+    /// Stops a running attempt.
     StopAttempt {
         service: ServiceName,
         attempt: u64,
     },
-    /// What runs once, of this service or of all.
+    /// Lists the attempts of jobs and one-off commands, for this service or for all.
     Attempts {
         service: Option<ServiceName>,
     },
@@ -163,7 +165,7 @@ pub enum Request {
     SetSecrets {
         secrets: Vec<SetSecret>,
     },
-    /// A value that is not UTF-8.
+    /// Sets a secret whose value is not UTF-8.
     SetBinarySecret {
         name: SecretName,
         value: Opaque,
@@ -174,7 +176,7 @@ pub enum Request {
     RemoveSecret {
         name: SecretName,
     },
-    /// Reseal a scope's secrets under a new data key.
+    /// Reseals a scope's secrets under a new data key.
     RotateSecrets {
         project: Option<Label>,
     },
@@ -183,48 +185,48 @@ pub enum Request {
     RevokeToken {
         id: TokenId,
     },
-    /// A machine asks to become a node. What it shows at the handshake is a join token, which allows nothing else.
+    /// Adds a machine as a node. The machine authenticates with a join token, which permits no other request.
     Join(Box<Join>),
-    /// A token that lets one machine become a node.
+    /// Creates a token with which one machine can join.
     CreateJoinToken {
         role: Option<NodeRole>,
         expires: Timestamp,
     },
-    /// By its name or number: take replicas, give them up, or give them up and leave.
+    /// Sets whether a node, given by name or ID, accepts replicas, is drained, or is drained and then removed.
     SetNodeDuty {
         node: String,
         duty: Availability,
     },
     /// The moves that would even out the nodes' load.
     PlanRebalance,
-    /// Start these moves; refused unless they are the present plan.
+    /// Starts these moves. The request is refused unless they match the current plan.
     Rebalance {
         targets: BTreeMap<ReplicaId, NodeId>,
     },
     /// The progress of the last rebalance.
     Moves,
-    /// Whether the kernel of a node may balance exposed ports. The node keeps to it until it is told otherwise.
+    /// Enables or disables eBPF load balancing of exposed ports on a node. The setting persists until it is changed.
     TurnDataPlane {
         node: String,
         on: bool,
     },
-    /// Shut a node out at once, whatever runs on it.
+    /// Removes a node immediately, regardless of its replicas.
     RemoveNode {
         node: String,
     },
-    /// The cluster's state as one file: answered by [`Response::Snapshot`], then that many raw bytes.
+    /// Downloads the cluster state as one file. The response is [`Response::Snapshot`], then that many raw bytes.
     SaveSnapshot,
-    /// The same as it was when it was backed up: the newest backup, or the one whose ID begins so.
+    /// Like [`Request::SaveSnapshot`], but reads a backup: the newest, or the one with this ID prefix.
     ReadStateBackup {
         backup: Option<String>,
     },
     /// The certificates of the edge.
     Certificates,
-    /// Order a host's certificate now; without one, all whose last order failed.
+    /// Orders a host's certificate now. Without a host, retries all certificates whose last order failed.
     RetryCertificates {
         host: Option<String>,
     },
-    /// A push to a repository is to change what runs.
+    /// Adds a webhook that deploys the pushes to a repository.
     AddWebhook(Box<NewWebhook>),
     ListWebhooks,
     /// Changes a webhook, by its name or ID. Its URL and secret stay valid. It has no HTTP route.
@@ -232,84 +234,85 @@ pub enum Request {
         webhook: String,
         settings: Box<WebhookSettings>,
     },
-    /// By its name or id.
+    /// Removes a webhook, by its name or ID.
     RemoveWebhook {
         webhook: String,
     },
-    /// What a push would do now; with `deploy`, do it.
+    /// Returns the changes that a push would apply now. With `deploy`, also applies them.
     TestWebhook {
         webhook: String,
         deploy: bool,
     },
-    /// Where new versions of Orca are looked for.
+    /// Returns the source of new Orca releases.
     UpdateSource,
-    /// Preview environments.
+    /// Lists the preview environments.
     Previews,
-    /// Create one, or recreate it and extend its lifetime.
+    /// Creates a preview, or recreates it and extends its lifetime.
     PutPreview(PreviewRequest),
-    /// By the name of its project.
+    /// Removes a preview, by the name of its project.
     RemovePreview {
         project: Label,
     },
-    /// Send a test message to everybody who gets events. Answered by [`Response::Doctor`].
+    /// Sends a test message to all notification channels. The response is [`Response::Doctor`].
     TestNotify,
     /// A read that the receiving server serves from its own state; see [`Request::allows_stale`]. The server sends
     /// [`Response::Stale`], and then the ordinary response.
     Stale(Box<Request>),
     Whoami,
-    /// What the server can tell of its own health, for `orca doctor`.
+    /// The results of the server's own health checks, for `orca doctor`.
     Doctor,
-    /// What a service's present revision says.
+    /// The specification of a service's current revision.
     Spec {
         service: ServiceName,
     },
-    /// A question in the asker's own words.
+    /// A natural-language question about the cluster.
     Ask(Box<Ask>),
-    /// A service.toml for what somebody describes.
+    /// Generates a service.toml from a description.
     Generate(Generate),
     Volume(VolumeRequest),
     /// A step of `orca update`. It has no HTTP route.
     Update(super::update::UpdateRequest),
-    /// What there is of backups.
+    /// Lists the backups.
     Backups,
-    /// Answered by [`BackupStep`](super::backup::BackupStep)s, as are the next two. All go on without the client.
+    /// The response to this request and the next two is a stream of [`BackupStep`](super::backup::BackupStep)s. All
+    /// three continue if the client disconnects.
     CreateBackup {
         service: Option<ServiceName>,
         /// Volumes to skip, as `VOLUME` or `PROJECT/VOLUME`.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         exclude: Vec<String>,
     },
-    /// Put a backup in the place of a service's volumes: the newest, or the one whose ID begins so.
+    /// Replaces a service's volumes with a backup: the newest, or the one with this ID prefix.
     RestoreBackup {
         service: ServiceName,
         snapshot: Option<String>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         target: Option<RestoreTarget>,
     },
-    /// Restore the newest backups on trial.
+    /// Tests the newest backups by restoring them temporarily.
     DrillBackups {
         service: Option<ServiceName>,
     },
-    /// What opens the repository; with `set`, that from now on.
+    /// Returns the key of the backup repository. With `set`, uses that key from now on.
     BackupKey {
         set: Option<Opaque>,
     },
 }
 
 impl Request {
-    /// Whether it is about the server that is asked, and not about the cluster.
+    /// Whether the receiving server handles the request itself instead of forwarding it to the leader.
     pub fn is_local(&self) -> bool {
         matches!(self, Request::Stale(_) | Request::Whoami | Request::Doctor)
     }
 
-    /// Whether it would be wrong to make it twice because the first answer was lost.
+    /// Whether the request may have side effects, so that it must not be repeated after a lost response.
     pub fn may_change(&self) -> bool {
         matches!(self.effect(), Effect::Changes | Effect::Runs)
     }
 
-    /// Whether the answer is a stream that lasts as long as the client listens.
+    /// Whether the response is a stream that stays open while the client is connected.
     pub fn is_lasting(&self) -> bool {
-        matches!(self.effect(), Effect::Follows | Effect::Runs)
+        matches!(self.effect(), Effect::Streams | Effect::Runs)
     }
 
     fn effect(&self) -> Effect {
@@ -342,7 +345,7 @@ impl Request {
             | Request::Ask(_)
             | Request::Generate(_)
             | Request::Backups => Effect::Reads,
-            Request::Watch { .. } | Request::Events(_) | Request::Logs(_) | Request::Attach { .. } => Effect::Follows,
+            Request::Watch { .. } | Request::Events(_) | Request::Logs(_) | Request::Attach { .. } => Effect::Streams,
             Request::PutPreview(request) if request.with_data => Effect::Runs,
             Request::Update(request) if request.is_upload() => Effect::Runs,
             Request::Update(_) => Effect::Changes,
@@ -395,13 +398,13 @@ impl Request {
     }
 }
 
-/// What a request does.
+/// The kind of work that a request causes.
 enum Effect {
-    /// Looks, and has one answer.
+    /// Reads, and has one response.
     Reads,
-    /// Looks for as long as the client listens.
-    Follows,
-    /// Runs something, and tells of it for as long as the client listens.
+    /// Reads, and streams responses while the client is connected.
+    Streams,
+    /// Runs an operation, and streams its progress while the client is connected.
     Runs,
     Changes,
 }
@@ -409,13 +412,13 @@ enum Effect {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Deploy {
     pub project: Project,
-    /// Only these of its services; empty means all.
+    /// The services to deploy. An empty list selects all.
     pub only: Vec<Label>,
     pub prune: bool,
-    /// Take the place of a rollout that runs.
+    /// Replaces a rollout that is in progress.
     pub replace: bool,
     pub if_generation: Option<Generation>,
-    /// What the cluster's settings are to be, for these services already.
+    /// The new cluster settings, which already apply to these services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<Settings>,
     /// Entries to add to `[policy] allow_host`, which requires permission to change the settings. An older server
@@ -464,7 +467,7 @@ pub struct EventsQuery {
     pub service: Option<ServiceName>,
     pub project: Option<Label>,
     pub since: Option<Timestamp>,
-    /// Only this many, from the end.
+    /// Selects at most this many of the newest events.
     pub last: Option<u32>,
     pub follow: bool,
 }
@@ -476,7 +479,7 @@ pub struct LogsQuery {
     pub since: Option<Timestamp>,
     pub tail: Option<u32>,
     pub follow: bool,
-    /// Only lines that contain this.
+    /// Selects the lines that contain this text.
     pub grep: Option<String>,
 }
 
@@ -502,29 +505,30 @@ pub struct Resume {
 pub struct Connect {
     pub service: ServiceName,
     pub replica: Option<ReplicaId>,
-    /// On which the container listens; any, not only the service's.
+    /// The container port. It need not be the port of the service.
     pub port: u16,
 }
 
-/// What a machine says of itself that asks to become a node.
+/// The details of a machine that requests to join the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Join {
     pub name: String,
-    /// `host:port` at which servers would reach it, if it becomes one. It is tried before the answer.
+    /// The `host:port` at which other servers reach the machine if it becomes a server. It is tested before the
+    /// response is sent.
     pub address: String,
     pub role: Option<NodeRole>,
     /// Join as a server that runs no workloads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
-    /// For its certificate; see [`KeyRequest`](crate::identity::KeyRequest).
+    /// The certificate request; see [`KeyRequest`](crate::identity::KeyRequest).
     pub key: Opaque,
     pub sealing_key: SealingPublicKey,
     pub version: String,
-    /// What its clock shows.
+    /// The machine's wall-clock time.
     pub clock: Timestamp,
 }
 
-/// What a machine needs to be the node that it has become.
+/// The identity and cluster details that a machine needs after it has joined.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Joined {
     pub node: NodeId,
@@ -590,14 +594,14 @@ impl std::fmt::Debug for NewWebhook {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Response {
-    /// Nothing more to say than the generation it led to.
+    /// The request succeeded, and resulted in this generation.
     Done {
         generation: Generation,
     },
     Unchanged {
         generation: Generation,
     },
-    /// `generation` is what the plan was made at, or what the deploy led to.
+    /// `generation` is the generation on which the plan is based or, for a deploy, the resulting one.
     Planned {
         generation: Generation,
         outcome: PutOutcome,
@@ -610,7 +614,7 @@ pub enum Response {
         generation: Generation,
         revision: Revision,
     },
-    /// The number of the attempt that was asked for.
+    /// The number of the requested attempt.
     Asked {
         generation: Generation,
         attempt: u64,
@@ -651,7 +655,7 @@ pub enum Response {
     Moves {
         moves: Vec<MoveStatus>,
     },
-    /// How the node serves exposed ports now, in words.
+    /// A description of how the node now serves exposed ports.
     DataPlane {
         how: Option<String>,
     },
@@ -661,7 +665,7 @@ pub enum Response {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         settings_secrets: Vec<SecretInfo>,
     },
-    /// The text is shown this once.
+    /// A new token. Its text is returned only this once.
     Token {
         id: TokenId,
         text: String,
@@ -673,18 +677,18 @@ pub enum Response {
     Joined(Box<Joined>),
     Snapshot {
         size: u64,
-        /// Where the unseal key is, in words, without which it cannot be restored.
+        /// A description of the location of the unseal key, which is required to restore the snapshot.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         unseal_key: String,
-        /// When the state was like this, if it comes from a backup.
+        /// The time of the backup, if the snapshot comes from one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         at: Option<Timestamp>,
     },
     Certificates {
         certificates: Vec<CertificateStatus>,
-        /// The PEM certificate of the proxy's own authority.
+        /// The PEM certificate of the proxy's internal CA.
         authority: Option<String>,
-        /// The PEM certificate of the cluster's authority, which signs the certificates of nodes and of the HTTP API.
+        /// The PEM certificate of the cluster CA, which signs the certificates of nodes and of the HTTP API.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[cfg_attr(feature = "openapi", schemars(with = "String"))]
         api_authority: Option<String>,
@@ -719,7 +723,8 @@ pub enum Response {
     Doctor {
         findings: Vec<Finding>,
     },
-    /// Where the Git host is to send its deliveries. The secret is told only if it was made here, and this once.
+    /// The URL to which the Git host must send deliveries. The secret is returned only if the server generated it, and
+    /// only this once.
     Webhook {
         id: TokenId,
         name: String,
@@ -734,7 +739,7 @@ pub enum Response {
     WebhookTested {
         /// The latest commit of the branch; null if the webhook reads no repository.
         commit: Option<Commit>,
-        /// One line for each change that a push would apply, and for each obstacle.
+        /// One line for each change that a push would apply, and for each problem that would block it.
         would: Vec<String>,
     },
     Spec {
@@ -749,7 +754,7 @@ pub enum Response {
     Update(super::update::UpdateResponse),
     BackupKey {
         repository: Option<String>,
-        /// Absent until there is one.
+        /// The repository key. It is absent until one is created.
         key: Option<String>,
     },
     /// Precedes the response to the read in a [`Request::Stale`].
@@ -766,7 +771,7 @@ pub struct Staleness {
     pub server: String,
     /// The last log entry that it has applied.
     pub index: u64,
-    /// The number of later entries in its log. It cannot tell whether they were committed.
+    /// The number of later entries in its log. It does not know whether they were committed.
     pub unapplied: u64,
 }
 
@@ -795,7 +800,7 @@ pub struct Conversation {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Answered"))]
 pub struct Answered {
     pub answer: Answer,
     /// The language model's explanation.
@@ -807,7 +812,7 @@ pub struct Answered {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Prose"))]
 pub struct Prose {
     pub model: String,
     pub claims: Vec<Claim>,
@@ -857,15 +862,15 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// The whole, from the whole before and what has come since.
-    pub fn after(self, before: Option<Progress>) -> Progress {
-        let (Some(gone), Some(before)) = (&self.gone, before) else { return Progress { gone: None, ..self } };
-        let is_gone = |name: &ServiceName| gone.contains(name);
+    /// Merges this message into the previous complete status, and returns the new complete status.
+    pub fn after(self, previous: Option<Progress>) -> Progress {
+        let (Some(removed), Some(previous)) = (&self.gone, previous) else { return Progress { gone: None, ..self } };
+
         let mut changed: BTreeMap<ServiceName, ServiceStatus> =
             self.services.into_iter().map(|service| (service.name.clone(), service)).collect();
-        let known = before.services.into_iter().filter(|service| !is_gone(&service.name));
+        let remaining = previous.services.into_iter().filter(|service| !removed.contains(&service.name));
         let mut services: Vec<ServiceStatus> =
-            known.map(|service| changed.remove(&service.name).unwrap_or(service)).collect();
+            remaining.map(|service| changed.remove(&service.name).unwrap_or(service)).collect();
         services.extend(changed.into_values());
         Progress { services, gone: None, ..self }
     }
@@ -939,14 +944,15 @@ pub struct WebhookInfo {
 }
 
 impl WebhookInfo {
-    /// Whether a push is being carried out, and nothing that came of it is known.
+    /// Whether a push is being deployed and has no result yet. A push that waits for an unreadable repository does not
+    /// count.
     pub fn is_underway(&self) -> bool {
-        let is_unread = |last: &Handled| last.ending == PushOutcome::Failed && last.commit.is_none();
-        let waits = matches!(self.target, WebhookTarget::Infra { .. }) && self.last.as_ref().is_some_and(is_unread);
-        self.busy && !waits
+        let is_repository_unreadable = matches!(self.target, WebhookTarget::Infra { .. })
+            && self.last.as_ref().is_some_and(|last| last.ending == PushOutcome::Failed && last.commit.is_none());
+        self.busy && !is_repository_unreadable
     }
 
-    /// What a push to its repository does, in words.
+    /// A description of the effect of a push to the repository.
     pub fn does(&self) -> String {
         match &self.target {
             WebhookTarget::Infra { path: None } => "deploys its projects".to_owned(),
@@ -1020,12 +1026,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_changed_is_put_into_what_was_known() {
-        let whole = progress(&[("a/x", 0), ("a/y", 0), ("a/z", 0)], Some(&[])).after(None);
-        assert_eq!(whole, progress(&[("a/x", 0), ("a/y", 0), ("a/z", 0)], None));
-        let whole = progress(&[("a/y", 1), ("a/new", 0)], Some(&["a/z"])).after(Some(whole));
-        assert_eq!(whole, progress(&[("a/x", 0), ("a/y", 1), ("a/new", 0)], None));
+    fn a_delta_is_merged_into_the_previous_progress() {
+        let merged = progress(&[("a/x", 0), ("a/y", 0), ("a/z", 0)], Some(&[])).after(None);
+        assert_eq!(merged, progress(&[("a/x", 0), ("a/y", 0), ("a/z", 0)], None));
+        let merged = progress(&[("a/y", 1), ("a/new", 0)], Some(&["a/z"])).after(Some(merged));
+        assert_eq!(merged, progress(&[("a/x", 0), ("a/y", 1), ("a/new", 0)], None));
         // An older server sends the full progress each time.
-        assert_eq!(progress(&[("a/y", 2)], None).after(Some(whole)), progress(&[("a/y", 2)], None));
+        assert_eq!(progress(&[("a/y", 2)], None).after(Some(merged)), progress(&[("a/y", 2)], None));
     }
 }

@@ -99,6 +99,7 @@ impl Downgrade for ServiceStatus {
                 refused.values_mut().for_each(Downgrade::downgrade_to_v1);
             }
         }
+
         self.replicas.iter_mut().filter_map(|replica| replica.trouble.as_mut()).for_each(Downgrade::downgrade_to_v1);
         self.why.iter_mut().for_each(Downgrade::downgrade_to_v1);
     }
@@ -145,6 +146,19 @@ mod tests {
     use super::*;
     use crate::message::client::tests::service;
 
+    fn event(kind: EventKind, at: Timestamp) -> Event {
+        Event {
+            index: (1, 0),
+            at,
+            actor: Actor::Orca,
+            source: None,
+            kind,
+            service: None,
+            replica: None,
+            text: "text".to_owned(),
+        }
+    }
+
     #[test]
     fn a_client_of_version_2_does_not_receive_the_wait_for_min_healthy_secs() {
         let at = Timestamp(1);
@@ -157,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_client_of_version_1_gets_no_newer_variant_and_it_keeps_the_texts() {
+    fn newer_variants_are_replaced_only_for_a_version_1_client_and_texts_are_kept() {
         let at = Timestamp(1);
         let cause = Cause::VolumeMissing { location: Location::Docker("data".to_owned()) };
         let trouble = Some(ReplicaError { at, cause, retry_at: None });
@@ -166,31 +180,27 @@ mod tests {
             Waiting::ForVolume { volume: "shop/data".parse().unwrap() },
             Waiting::ForReady { replica: ReplicaId(1), since: at, trouble },
         ];
+
         let cause = "its volume is gone".to_owned();
         db.why = Some(Diagnosis { code: Code::VolumeMissing, cause, evidence: Vec::new(), fix: None, replica: None });
-        let event = |kind| Event {
-            index: (1, 0),
-            at,
-            actor: Actor::Orca,
-            source: None,
-            kind,
-            service: None,
-            replica: None,
-            text: "text".to_owned(),
-        };
+
         let events = [EventKind::VolumeMissing, EventKind::BackupWarning, EventKind::Rebalanced, EventKind::Deployed]
-            .map(event)
+            .map(|kind| event(kind, at))
             .to_vec();
-        let why = Response::Why { diagnosis: db.why.clone(), service: Box::new(db.clone()), checks: Vec::new() };
+        let response = Response::Why { diagnosis: db.why.clone(), service: Box::new(db.clone()), checks: Vec::new() };
         let progress = Progress { generation: Generation(1), at, services: vec![db], events, gone: None };
         assert_eq!(progress.clone().for_client(ClusterVersion::V2), progress);
 
         let old = progress.for_client(ClusterVersion::V1);
         let kinds: Vec<EventKind> = old.events.iter().map(|event| event.kind).collect();
         assert_eq!(kinds, [EventKind::Refused, EventKind::BackupMade, EventKind::SettingsChanged, EventKind::Deployed]);
-        for json in [serde_json::to_string(&old), serde_json::to_string(&why.for_client(ClusterVersion::V1))] {
+
+        for json in [serde_json::to_string(&old), serde_json::to_string(&response.for_client(ClusterVersion::V1))] {
             let json = json.unwrap();
-            assert!(["for_volume", "volume_missing", "volume-missing"].iter().all(|it| !json.contains(it)), "{json}");
+            assert!(
+                ["for_volume", "volume_missing", "volume-missing"].iter().all(|variant| !json.contains(variant)),
+                "{json}"
+            );
             assert!(json.contains("its volume is gone") && json.contains("Docker volume data is missing"), "{json}");
         }
     }

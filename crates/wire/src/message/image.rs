@@ -1,6 +1,6 @@
 //! Messages that copy an image without a registry, and that remove unused images.
 //!
-//! A sender and a receiver take turns on one stream, which a server relays:
+//! A sender and a receiver alternate on one stream, which a server relays:
 //!
 //! ```text
 //!   sender:    Offer          Archive, bytes, End          Archive, bytes, End
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::refused::Refused;
 
-/// The longest silence in a transfer. An engine writes a whole archive to disk before it sends or loads any of it.
+/// The idle timeout of a transfer. An engine writes a whole archive to disk before it sends or loads any of it.
 pub const SILENCE_MAX: Duration = Duration::from_secs(30 * 60);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

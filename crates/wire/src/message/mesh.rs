@@ -19,6 +19,7 @@ impl Connect {
     pub const PROBE: Connect = Connect { replica: ReplicaId(0), carries: Carries::Stream, port: None };
 }
 
+/// The kind of traffic that a stream tunnels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Carries {
@@ -28,6 +29,7 @@ pub enum Carries {
     Datagrams,
 }
 
+/// The response to a [`Connect`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Connected {
@@ -58,30 +60,31 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_follows_the_header_is_never_taken_for_a_part_of_it(
+        fn bytes_after_the_header_are_not_parsed_as_part_of_it(
             replica in any::<u64>(),
             is_stream in any::<bool>(),
-            behind in prop::collection::vec(any::<u8>(), 0..100),
-            cut in any::<prop::sample::Index>(),
+            payload in prop::collection::vec(any::<u8>(), 0..100),
+            split in any::<prop::sample::Index>(),
         ) {
             let carries = if is_stream { Carries::Stream } else { Carries::Datagrams };
             let connect = Connect { replica: ReplicaId(replica), carries, port: None };
             let mut bytes = BytesMut::new();
             encode(&connect, &mut bytes).unwrap();
-            let head = bytes.len();
-            bytes.extend_from_slice(&behind);
+            let header_length = bytes.len();
+            bytes.extend_from_slice(&payload);
 
-            let (mut decoder, cut) = (Decoder::default(), cut.index(head));
-            decoder.push(&bytes[..cut]);
+            let mut decoder = Decoder::default();
+            let split = split.index(header_length);
+            decoder.push(&bytes[..split]);
             prop_assert_eq!(decoder.frame(), Ok(None));
-            decoder.push(&bytes[cut..]);
+            decoder.push(&bytes[split..]);
             let Ok(Some(Frame::Message(message))) = decoder.frame() else { panic!("the header is whole") };
             prop_assert_eq!(decode::<Connect>(&message), Ok(connect));
-            prop_assert_eq!(decoder.rest(), behind);
+            prop_assert_eq!(decoder.take_remainder(), payload);
         }
 
         #[test]
-        fn any_bytes_are_a_header_or_an_error(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             let _ = decode::<Connect>(&bytes);
             let _ = decode::<Connected>(&bytes);
         }

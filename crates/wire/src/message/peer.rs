@@ -13,8 +13,8 @@ use super::client::Request;
 pub enum PeerRequest {
     /// A Raft call, followed by `length` raw bytes. The response has the same form.
     Raft { length: usize },
-    /// A client request for the leader. The response is [`Forwarded`], and the request is executed when [`Go`] arrives.
-    /// The stream then behaves like the client's own in both directions.
+    /// A client request for the leader. The response is [`Forwarded`], and the request is executed when [`Execute`]
+    /// arrives. The stream then behaves like the client's own in both directions.
     Forward(Box<Forward>),
     /// One exchange of HTTP/1.1 with the leader's API, in bytes, on behalf of a client at this address.
     Http { source: SocketAddr },
@@ -25,6 +25,7 @@ pub enum PeerRequest {
     KeepModule { digest: String },
 }
 
+/// A client request that a follower forwards to the leader.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Forward {
     /// The token that the client presented. The leader checks its permissions itself.
@@ -36,11 +37,13 @@ pub struct Forward {
     pub client_version: ClusterVersion,
 }
 
+/// The response to a forwarded request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Forwarded {
+    /// The leader has accepted the request, and waits for the confirmation.
     Taken,
-    /// Nothing was done.
+    /// The server is not the leader, and did not execute the request.
     NotLeader,
 }
 

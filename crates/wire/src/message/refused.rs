@@ -3,12 +3,12 @@
 use orca_model::command::Refusal;
 use serde::{Deserialize, Serialize};
 
-/// Why a request was not done, with what the CLI needs for its exit code.
+/// The reason why a request failed. The CLI derives its exit code from `reason`.
 #[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct Refused {
     pub reason: Reason,
-    /// Names the thing and the cause.
+    /// Names the affected object and the cause.
     pub message: String,
     /// The next step.
     pub hint: Option<String>,
@@ -25,9 +25,9 @@ pub enum Reason {
     Unauthorised,
     NotFound,
     Conflict,
-    /// Nobody leads, or no majority answers: nothing can be changed now.
+    /// The cluster has no leader or no quorum, so it accepts no changes.
     NoQuorum,
-    /// It may still happen.
+    /// The request timed out, but may still take effect.
     TimedOut,
     Failed,
 }

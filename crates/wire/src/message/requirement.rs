@@ -118,6 +118,7 @@ impl Deploy {
             allow_empty_volumes: _,
             omitted: _,
         } = self;
+
         let Project { name: _, services } = project;
         Requirement::all(services.values().map(spec::service).chain(settings.iter().map(spec::settings)))
     }
@@ -127,13 +128,15 @@ impl Deploy {
 mod tests {
     use super::*;
 
+    fn is_sent_to_v1(input: Option<InputMode>) -> bool {
+        let service = "shop/db".parse().unwrap();
+        let command = vec!["psql".to_owned()];
+        Request::RunOnce { service, command, attach: true, input }.requirement().version.is_first()
+    }
+
     #[test]
     fn an_older_server_may_omit_a_terminal_but_not_piped_input() {
-        let is_sent = |input: Option<InputMode>| {
-            let (service, command) = ("shop/db".parse().unwrap(), vec!["psql".to_owned()]);
-            Request::RunOnce { service, command, attach: true, input }.requirement().version.is_first()
-        };
-        assert!(is_sent(None) && is_sent(Some(InputMode::Terminal { columns: 80, rows: 24 })));
-        assert!(!is_sent(Some(InputMode::Pipe)));
+        assert!(is_sent_to_v1(None) && is_sent_to_v1(Some(InputMode::Terminal { columns: 80, rows: 24 })));
+        assert!(!is_sent_to_v1(Some(InputMode::Pipe)));
     }
 }

@@ -34,10 +34,12 @@ impl Request {
 mod tests {
     use super::*;
 
+    fn events(follow: bool) -> Request {
+        Request::Events(EventsQuery { service: None, project: None, since: None, last: None, follow })
+    }
+
     #[test]
     fn only_reads_that_finish_may_be_stale() {
-        let events =
-            |follow| Request::Events(EventsQuery { service: None, project: None, since: None, last: None, follow });
         for request in [Request::Nodes, Request::SaveSnapshot, events(false)] {
             assert!(request.allows_stale(), "{request:?}");
         }

@@ -53,7 +53,7 @@ pub struct Seed {
     pub volume: VolumeName,
     /// The services that are about to be deployed and must run on the volume's node.
     pub services: Vec<Service>,
-    /// Without it, the client sends the content.
+    /// The volume to copy. If it is absent, the client sends the content.
     pub source: Option<NodeVolume>,
 }
 
@@ -69,7 +69,7 @@ pub struct NodeVolume {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreTarget {
     pub node: String,
-    /// Also if the volumes are on another node that is still a member.
+    /// Restores there even if the volumes are on another node that is still a member.
     pub force: bool,
 }
 
@@ -79,7 +79,7 @@ pub struct RestoreTarget {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum MoveStep {
     Note(String),
-    /// In bytes. The total is an estimate, because the services keep writing.
+    /// The progress of a pass, in bytes. The total is an estimate, because the services keep writing.
     Progress {
         pass: u32,
         is_final: bool,
@@ -98,9 +98,9 @@ pub struct Moved {
     pub to: String,
     /// The services that were stopped for the final copy, and are starting on the target.
     pub restarted: BTreeSet<ServiceName>,
-    /// Sent over the network in all passes.
+    /// The bytes sent over the network in all passes.
     pub bytes: u64,
-    /// From the request to stop the services until the request to start them.
+    /// The time from the request to stop the services until the request to start them.
     pub stopped_ms: u64,
     pub index: Generation,
 }

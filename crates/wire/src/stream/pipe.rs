@@ -11,9 +11,9 @@ use bytes::{Buf as _, Bytes};
 use quinn::ConnectionError;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::{READ_LENGTH, Receiver, Room, Sender, Stream, StreamError};
+use super::{ExtraWindow, READ_LENGTH, Receiver, Sender, Stream, StreamError};
 
-/// Has no stall timeout: like a TCP connection, it stays open until one side closes it.
+/// A bidirectional byte stream. It has no stall timeout: like a TCP connection, it stays open until one side closes it.
 #[derive(Debug)]
 pub struct Pipe {
     reader: PipeReader,
@@ -23,7 +23,7 @@ pub struct Pipe {
 #[derive(Debug)]
 pub struct PipeReader {
     /// Bytes that arrived with the last message and are read first.
-    ahead: Bytes,
+    prefix: Bytes,
     receiver: Receiver,
 }
 
@@ -34,11 +34,11 @@ impl Stream {
     /// Switches both directions from messages to raw bytes. Both sides must switch at the same point.
     pub fn into_pipe(self) -> Pipe {
         let Stream { sender, mut receiver } = self;
-        let ahead = receiver.decoder.rest();
-        receiver.account.held.fetch_sub(std::mem::take(&mut receiver.held), Ordering::Relaxed);
+        let prefix = receiver.decoder.take_remainder();
+        receiver.shared_state.buffered_bytes.fetch_sub(std::mem::take(&mut receiver.buffered_bytes), Ordering::Relaxed);
         // An unread pipe must not consume the connection window of other streams.
-        receiver.room.get_or_insert_with(|| Room::take(&receiver.account));
-        Pipe { reader: PipeReader { ahead, receiver }, writer: PipeWriter(sender) }
+        receiver.extra_window.get_or_insert_with(|| ExtraWindow::new(&receiver.shared_state));
+        Pipe { reader: PipeReader { prefix, receiver }, writer: PipeWriter(sender) }
     }
 }
 
@@ -51,14 +51,14 @@ impl Pipe {
 impl PipeReader {
     /// The next chunk as received; `None` at EOF. Holds no buffer while it waits.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, StreamError> {
-        if !self.ahead.is_empty() {
-            return Ok(Some(std::mem::take(&mut self.ahead)));
+        if !self.prefix.is_empty() {
+            return Ok(Some(std::mem::take(&mut self.prefix)));
         }
-        if self.receiver.done {
+        if self.receiver.is_closed {
             return Ok(None);
         }
         let chunk = self.receiver.stream.read_chunk(READ_LENGTH, true).await;
-        self.receiver.done = !matches!(chunk, Ok(Some(_)));
+        self.receiver.is_closed = !matches!(chunk, Ok(Some(_)));
         Ok(chunk?.map(|chunk| chunk.bytes))
     }
 }
@@ -70,7 +70,7 @@ impl PipeWriter {
         Ok(self.0.stream.write_chunk(bytes).await?)
     }
 
-    /// Nothing more will be written.
+    /// Closes the writing direction, so that the peer reads EOF.
     pub async fn finish(&mut self) -> Result<(), StreamError> {
         self.0.finish().await
     }
@@ -83,19 +83,21 @@ impl PipeWriter {
 
 impl AsyncRead for PipeReader {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let PipeReader { ahead, receiver } = self.get_mut();
-        if !ahead.is_empty() {
-            let length = ahead.len().min(buffer.remaining());
-            buffer.put_slice(&ahead.split_to(length));
+        let PipeReader { prefix, receiver } = self.get_mut();
+        if !prefix.is_empty() {
+            let length = prefix.len().min(buffer.remaining());
+            buffer.put_slice(&prefix.split_to(length));
             return Poll::Ready(Ok(()));
         }
-        if receiver.done || buffer.remaining() == 0 {
+
+        if receiver.is_closed || buffer.remaining() == 0 {
             return Poll::Ready(Ok(()));
         }
+
         let before = buffer.filled().len();
         let read = ready!(receiver.stream.poll_read_buf(context, buffer));
-        receiver.done = read.is_err() || buffer.filled().len() == before;
-        Poll::Ready(read.map_err(|error| failed(error.into())))
+        receiver.is_closed = read.is_err() || buffer.filled().len() == before;
+        Poll::Ready(read.map_err(|error| to_io_error(error.into())))
     }
 }
 
@@ -103,7 +105,7 @@ impl AsyncWrite for PipeWriter {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let PipeWriter(sender) = self.get_mut();
         ready!(sender.poll_pending(context))?;
-        Pin::new(&mut sender.stream).poll_write(context, bytes).map_err(|error| failed(error.into()))
+        Pin::new(&mut sender.stream).poll_write(context, bytes).map_err(|error| to_io_error(error.into()))
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -113,12 +115,12 @@ impl AsyncWrite for PipeWriter {
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let PipeWriter(sender) = self.get_mut();
-        if sender.done {
+        if sender.is_closed {
             return Poll::Ready(Ok(()));
         }
         ready!(sender.poll_pending(context))?;
-        sender.done = true;
-        Poll::Ready(sender.stream.finish().map_err(|_| failed(StreamError::Cancelled)))
+        sender.is_closed = true;
+        Poll::Ready(sender.stream.finish().map_err(|_| to_io_error(StreamError::Cancelled)))
     }
 }
 
@@ -147,14 +149,14 @@ impl Sender {
     fn poll_pending(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.pending.is_empty() {
             let written = ready!(Pin::new(&mut self.stream).poll_write(context, &self.pending));
-            self.pending.advance(written.map_err(|error| failed(error.into()))?);
+            self.pending.advance(written.map_err(|error| to_io_error(error.into()))?);
         }
         Poll::Ready(Ok(()))
     }
 }
 
 /// Converts to the equivalent TCP error, wrapping the cause.
-fn failed(error: StreamError) -> io::Error {
+fn to_io_error(error: StreamError) -> io::Error {
     let kind = match &error {
         StreamError::Lost(ConnectionError::TimedOut) => io::ErrorKind::TimedOut,
         StreamError::Lost(_) | StreamError::Refused(_) => io::ErrorKind::ConnectionAborted,
