@@ -18,26 +18,27 @@ use orca_model::resource::Memory;
 use tokio::sync::oneshot;
 
 /// Interval between log messages about insufficient module memory.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The node's memory budget; cheap to clone.
 #[derive(Clone)]
-pub(super) struct Budget(Arc<Mutex<Account>>);
+pub(super) struct Budget(Arc<Mutex<BudgetState>>);
 
-struct Account {
+struct BudgetState {
     memory: ModuleMemory,
-    waiting: VecDeque<Waiting>,
+    waiters: VecDeque<Waiter>,
     /// Bytes charged to instances that are waiting for a request.
-    spare: u64,
+    spare_bytes: u64,
     refused: BTreeMap<ServiceName, RefusedMemory>,
-    told: Option<std::time::Instant>,
+    last_warned_at: Option<std::time::Instant>,
 }
 
-struct Waiting {
-    part: PartId,
+/// A request for memory that is queued until the memory is available.
+struct Waiter {
+    share: PartId,
     bytes: u64,
-    /// A cancelled waiter has dropped the receiver.
-    give: oneshot::Sender<Charge>,
+    /// Receives the charge. The channel is closed if the waiter was cancelled.
+    sender: oneshot::Sender<Charge>,
 }
 
 /// One replica's access to its service's share of the budget.
@@ -49,172 +50,178 @@ pub(super) struct BudgetShare {
 /// The memory charged to one instance. Dropping it releases the charge, so it must outlive the memory.
 pub(super) struct Charge {
     budget: Budget,
-    part: PartId,
+    share: PartId,
     bytes: AtomicU64,
 }
 
 impl Budget {
     pub(super) fn new(total: Memory) -> Budget {
-        let (waiting, refused) = Default::default();
-        Budget(Arc::new(Mutex::new(Account {
+        Budget(Arc::new(Mutex::new(BudgetState {
             memory: ModuleMemory::new(total),
-            waiting,
-            spare: 0,
-            refused,
-            told: None,
+            waiters: VecDeque::new(),
+            spare_bytes: 0,
+            refused: BTreeMap::new(),
+            last_warned_at: None,
         })))
     }
 
+    /// Registers a replica of the service, which entitles the service to a share of the budget.
     pub(super) fn join(&self, service: &ServiceName) -> BudgetShare {
         BudgetShare { budget: self.clone(), id: self.lock().memory.join(service) }
     }
 
     pub(super) fn usage(&self) -> ModuleMemoryUse {
-        let account = self.lock();
-        ModuleMemoryUse { total: account.memory.total(), used: account.memory.used(), refused: account.refused.clone() }
+        let state = self.lock();
+        ModuleMemoryUse { total: state.memory.total(), used: state.memory.used(), refused: state.refused.clone() }
     }
 
     /// Records for the node's report and log that a request or run of this service was rejected for lack of memory.
-    pub(super) fn note_refused(&self, service: &ServiceName) {
-        let (total, most) = {
-            let mut account = self.lock();
-            let refused = account.refused.entry(service.clone()).or_default();
+    pub(super) fn record_refusal(&self, service: &ServiceName) {
+        let (total, service_limit) = {
+            let mut state = self.lock();
+            let refused = state.refused.entry(service.clone()).or_default();
             refused.count += 1;
             refused.last = orca_wire::clock::steady();
-            if account.told.is_some_and(|told| told.elapsed() < TOLD_EVERY) {
+            if state.last_warned_at.is_some_and(|logged_at| logged_at.elapsed() < WARNING_INTERVAL) {
                 return;
             }
-            account.told = Some(std::time::Instant::now());
-            (account.memory.total(), account.memory.most())
+            state.last_warned_at = Some(std::time::Instant::now());
+            (state.memory.total(), state.memory.most())
         };
+
         tracing::warn!(
-            %service, %total, most_of_one_service = %most,
+            %service, %total, most_of_one_service = %service_limit,
             "requests are refused because the modules on this node have used up their shared memory; raise `orca \
              server --module-memory`, or lower `max_concurrent` or the memory of a service"
         );
     }
 
-    fn lock(&self) -> MutexGuard<'_, Account> {
+    fn lock(&self) -> MutexGuard<'_, BudgetState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn give_back(&self, part: PartId, bytes: u64) {
-        let mut given = Vec::new();
+    fn release(&self, share: PartId, bytes: u64) {
+        let mut grants = Vec::new();
         {
-            let mut account = self.lock();
-            account.memory.give_back(part, bytes);
-            account.serve_waiting(self, &mut given);
+            let mut state = self.lock();
+            state.memory.give_back(share, bytes);
+            state.serve_waiters(self, &mut grants);
         }
-        deliver(given);
+        deliver_grants(grants);
     }
 }
 
-/// Must be called without the lock, because the charges of cancelled waiters are released.
-fn deliver(given: Vec<(oneshot::Sender<Charge>, Charge)>) {
-    for (give, charge) in given {
+/// Sends each charge to its waiter. The caller must not hold the lock, because the charges of cancelled waiters are
+/// released.
+fn deliver_grants(grants: Vec<(oneshot::Sender<Charge>, Charge)>) {
+    for (sender, charge) in grants {
         // If the waiter was cancelled, the charge is released, which serves the next waiter.
-        drop(give.send(charge));
+        drop(sender.send(charge));
     }
 }
 
-impl Account {
+impl BudgetState {
     /// Grants available memory to waiters in order. A waiter whose service has used up its share does not block others.
-    fn serve_waiting(&mut self, budget: &Budget, given: &mut Vec<(oneshot::Sender<Charge>, Charge)>) {
-        if self.waiting.is_empty() {
+    fn serve_waiters(&mut self, budget: &Budget, grants: &mut Vec<(oneshot::Sender<Charge>, Charge)>) {
+        if self.waiters.is_empty() {
             return;
         }
-        let mut passed: Vec<PartId> = Vec::new();
-        let mut common_is_short = false;
-        let mut rest = VecDeque::with_capacity(self.waiting.len());
-        for waiting in std::mem::take(&mut self.waiting) {
-            if waiting.give.is_closed() {
+
+        let mut blocked_shares: Vec<PartId> = Vec::new();
+        let mut is_common_pool_exhausted = false;
+        let mut still_waiting = VecDeque::with_capacity(self.waiters.len());
+        for waiter in std::mem::take(&mut self.waiters) {
+            if waiter.sender.is_closed() {
                 continue;
             }
-            let Waiting { part, bytes, .. } = waiting;
-            let is_its_turn = !passed.contains(&part) && (!common_is_short || self.memory.fits_own(part, bytes));
-            if is_its_turn && self.memory.take(part, bytes) {
-                given.push((waiting.give, Charge { budget: budget.clone(), part, bytes: bytes.into() }));
+            let Waiter { share, bytes, .. } = waiter;
+            let is_next =
+                !blocked_shares.contains(&share) && (!is_common_pool_exhausted || self.memory.fits_own(share, bytes));
+            if is_next && self.memory.take(share, bytes) {
+                grants.push((waiter.sender, Charge { budget: budget.clone(), share, bytes: bytes.into() }));
             } else {
-                passed.push(part);
-                common_is_short = true;
-                rest.push_back(waiting);
+                blocked_shares.push(share);
+                is_common_pool_exhausted = true;
+                still_waiting.push_back(waiter);
             }
         }
-        self.waiting = rest;
+
+        self.waiters = still_waiting;
     }
 
     /// Takes memory without overtaking waiters for the same memory.
-    fn take_in_turn(&mut self, part: PartId, bytes: u64) -> bool {
-        let is_its_turn = self.waiting.is_empty()
-            || (self.memory.fits_own(part, bytes) && self.waiting.iter().all(|waiting| waiting.part != part));
-        is_its_turn && self.memory.take(part, bytes)
+    fn take_in_order(&mut self, share: PartId, bytes: u64) -> bool {
+        let is_next = self.waiters.is_empty()
+            || (self.memory.fits_own(share, bytes) && self.waiters.iter().all(|waiter| waiter.share != share));
+        is_next && self.memory.take(share, bytes)
     }
 }
 
 impl BudgetShare {
     /// Charges `bytes` for a new instance, if they are available and no waiter needs them.
     pub(super) fn charge(&self, bytes: u64) -> Option<Charge> {
-        self.budget.lock().take_in_turn(self.id, bytes).then(|| self.charged(bytes))
+        self.budget.lock().take_in_order(self.id, bytes).then(|| self.new_charge(bytes))
     }
 
     /// Charges `bytes` for a spare instance, as long as all spares use less than an eighth of the budget.
     pub(super) fn charge_spare(&self, bytes: u64) -> Option<SpareCharge> {
-        let mut account = self.budget.lock();
-        if account.spare + bytes > account.memory.total().0 / 8 || !account.take_in_turn(self.id, bytes) {
+        let mut state = self.budget.lock();
+        if state.spare_bytes + bytes > state.memory.total().0 / 8 || !state.take_in_order(self.id, bytes) {
             return None;
         }
-        account.spare += bytes;
-        drop(account);
-        Some(SpareCharge { budget: self.budget.clone(), bytes, charge: Some(Arc::new(self.charged(bytes))) })
+        state.spare_bytes += bytes;
+        drop(state);
+        Some(SpareCharge { budget: self.budget.clone(), bytes, charge: Some(Arc::new(self.new_charge(bytes))) })
     }
 
     /// Waits until `bytes` can be charged. Returns `None` if they can never fit.
     pub(super) async fn wait(&self, bytes: u64) -> Option<Charge> {
-        let waiting = {
-            let mut account = self.budget.lock();
-            if bytes > account.memory.most().0 {
+        let receiver = {
+            let mut state = self.budget.lock();
+            if bytes > state.memory.most().0 {
                 return None;
             }
-            if account.take_in_turn(self.id, bytes) {
-                return Some(self.charged(bytes));
+            if state.take_in_order(self.id, bytes) {
+                return Some(self.new_charge(bytes));
             }
-            let (give, take) = oneshot::channel();
-            account.waiting.push_back(Waiting { part: self.id, bytes, give });
-            take
+            let (sender, receiver) = oneshot::channel();
+            state.waiters.push_back(Waiter { share: self.id, bytes, sender });
+            receiver
         };
-        waiting.await.ok()
+
+        receiver.await.ok()
     }
 
     /// The memory limits of the service and of all modules together.
-    pub(super) fn bounds(&self) -> (Memory, Memory) {
-        let account = self.budget.lock();
-        (account.memory.most(), account.memory.total())
+    pub(super) fn limits(&self) -> (Memory, Memory) {
+        let state = self.budget.lock();
+        (state.memory.most(), state.memory.total())
     }
 
-    fn charged(&self, bytes: u64) -> Charge {
-        Charge { budget: self.budget.clone(), part: self.id, bytes: bytes.into() }
+    fn new_charge(&self, bytes: u64) -> Charge {
+        Charge { budget: self.budget.clone(), share: self.id, bytes: bytes.into() }
     }
 }
 
 impl Drop for BudgetShare {
     fn drop(&mut self) {
-        let mut given = Vec::new();
+        let mut grants = Vec::new();
         {
-            let mut account = self.budget.lock();
-            account.memory.leave(self.id);
+            let mut state = self.budget.lock();
+            state.memory.leave(self.id);
             // The shares of the remaining services have grown.
-            account.serve_waiting(&self.budget, &mut given);
+            state.serve_waiters(&self.budget, &mut grants);
         }
-        deliver(given);
+        deliver_grants(grants);
     }
 }
 
 impl Charge {
     /// Grows the charge to at least `bytes`, if the memory is available. Does not wait.
     pub(super) fn grow_to(&self, bytes: u64) -> bool {
-        let has = self.bytes.load(Ordering::Relaxed);
+        let current = self.bytes.load(Ordering::Relaxed);
         // Only the instance itself grows, one step at a time.
-        let fits = bytes <= has || self.budget.lock().memory.take(self.part, bytes - has);
+        let fits = bytes <= current || self.budget.lock().memory.take(self.share, bytes - current);
         if fits {
             self.bytes.fetch_max(bytes, Ordering::Relaxed);
         }
@@ -226,7 +233,7 @@ impl Drop for Charge {
     fn drop(&mut self) {
         let bytes = self.bytes.load(Ordering::Relaxed);
         if bytes > 0 {
-            self.budget.give_back(self.part, bytes);
+            self.budget.release(self.share, bytes);
         }
     }
 }
@@ -240,7 +247,7 @@ pub(super) struct SpareCharge {
 
 impl SpareCharge {
     pub(super) fn charge(&self) -> &Arc<Charge> {
-        self.charge.as_ref().expect("taken only when it is over")
+        self.charge.as_ref().expect("the charge is present until `into_charge`")
     }
 
     /// Converts to a regular charge when the instance receives its request.
@@ -251,7 +258,7 @@ impl SpareCharge {
 
 impl Drop for SpareCharge {
     fn drop(&mut self) {
-        self.budget.lock().spare -= self.bytes;
+        self.budget.lock().spare_bytes -= self.bytes;
     }
 }
 
@@ -271,82 +278,88 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn part(budget: &Budget, service: &str) -> BudgetShare {
+    fn join(budget: &Budget, service: &str) -> BudgetShare {
         budget.join(&format!("shop/{service}").parse().unwrap())
     }
 
     #[tokio::test]
-    async fn those_who_wait_are_served_in_their_order_and_none_is_passed_by() {
+    async fn waiters_are_served_in_order_and_none_is_overtaken() {
         let budget = Budget::new(Memory(100 * MIB));
-        let part = part(&budget, "web");
-        let held = part.charge(60 * MIB).expect("it fits");
-        let mut first = pin!(part.wait(50 * MIB));
-        let mut second = pin!(part.wait(10 * MIB));
+        let share = join(&budget, "web");
+        let first_charge = share.charge(60 * MIB).expect("it fits");
+        let mut first = pin!(share.wait(50 * MIB));
+        let mut second = pin!(share.wait(10 * MIB));
         assert!(poll!(&mut first).is_pending());
-        assert!(poll!(&mut second).is_pending(), "it would fit, and the first was there before");
-        assert!(part.charge(MIB).is_none());
-        drop(held);
-        let first = first.await.expect("there is enough");
-        let second = second.await.expect("there is enough");
+        assert!(poll!(&mut second).is_pending(), "the second request fits, but must not overtake the first");
+        assert!(share.charge(MIB).is_none());
+
+        drop(first_charge);
+        let first = first.await.expect("enough memory was released");
+        let second = second.await.expect("enough memory was released");
         assert_eq!(budget.usage().used, Memory(60 * MIB));
+
         drop((first, second));
         assert_eq!(budget.usage().used, Memory(0));
     }
 
     #[tokio::test]
-    async fn a_service_that_waits_keeps_no_other_from_its_own_part() {
+    async fn a_waiting_service_does_not_block_the_share_of_another() {
         let budget = Budget::new(Memory(100 * MIB));
-        let (hog, web) = (part(&budget, "hog"), part(&budget, "web"));
-        let held = hog.charge(75 * MIB).expect("its part and the common half");
+        let hog = join(&budget, "hog");
+        let web = join(&budget, "web");
+        let first_charge = hog.charge(75 * MIB).expect("the service's share and the common half are free");
         let mut waiting = pin!(hog.wait(10 * MIB));
         assert!(poll!(&mut waiting).is_pending());
-        let charge = web.charge(20 * MIB).expect("its own part");
-        let mut beyond = pin!(web.wait(10 * MIB));
-        assert!(poll!(&mut beyond).is_pending(), "the hog has the common half");
+
+        let charge = web.charge(20 * MIB).expect("the service's share is free");
+        let mut excess = pin!(web.wait(10 * MIB));
+        assert!(poll!(&mut excess).is_pending(), "the hog has the common half");
+
         drop(charge);
-        assert!(beyond.await.is_some(), "within its own part it need not wait for the hog");
-        drop(held);
+        assert!(excess.await.is_some(), "a request within the service's share does not wait for the hog");
+        drop(first_charge);
         assert!(waiting.await.is_some());
     }
 
     #[tokio::test]
-    async fn one_that_gives_up_waiting_leaves_its_turn_to_the_next() {
+    async fn a_cancelled_waiter_releases_its_grant_to_the_next() {
         let budget = Budget::new(Memory(100 * MIB));
-        let part = part(&budget, "web");
-        let held = part.charge(100 * MIB).expect("all of it");
-        let mut next = Box::pin(part.wait(80 * MIB));
+        let share = join(&budget, "web");
+        let first_charge = share.charge(100 * MIB).expect("the whole budget is free");
+        let mut next = Box::pin(share.wait(80 * MIB));
+
         {
-            let mut given_up = pin!(part.wait(90 * MIB));
-            assert!(poll!(&mut given_up).is_pending());
+            let mut cancelled = pin!(share.wait(90 * MIB));
+            assert!(poll!(&mut cancelled).is_pending());
             assert!(poll!(&mut next).is_pending());
-            drop(held);
-            // Granted to a waiter that is dropped without being polled again.
+            drop(first_charge);
+            // The memory is granted to a waiter that is dropped without being polled again.
         }
         assert!(next.await.is_some());
-        assert!(part.wait(101 * MIB).await.is_none(), "it never comes");
+        assert!(share.wait(101 * MIB).await.is_none(), "the request exceeds the budget");
     }
 
     #[test]
-    fn an_instance_grows_as_far_as_there_is_memory_and_gives_all_of_it_back() {
+    fn an_instance_grows_while_memory_is_available_and_releases_all_of_it() {
         let budget = Budget::new(Memory(100 * MIB));
-        let part = part(&budget, "web");
-        let charge = part.charge(MIB).expect("it fits");
+        let share = join(&budget, "web");
+        let charge = share.charge(MIB).expect("it fits");
         assert!(charge.grow_to(80 * MIB) && !charge.grow_to(101 * MIB) && charge.grow_to(10 * MIB));
         assert_eq!(budget.usage().used, Memory(80 * MIB));
-        let other = part.charge(20 * MIB).expect("the rest");
+        let other = share.charge(20 * MIB).expect("the rest of the budget is free");
         assert!(!charge.grow_to(81 * MIB));
         drop((charge, other));
         assert_eq!(budget.usage().used, Memory(0));
     }
 
     #[test]
-    fn instances_that_wait_for_requests_never_have_more_than_an_eighth() {
+    fn spare_instances_use_at_most_an_eighth_of_the_budget() {
         let budget = Budget::new(Memory(80 * MIB));
-        let part = part(&budget, "web");
-        let spare = part.charge_spare(10 * MIB).expect("an eighth");
-        assert!(part.charge_spare(1).is_none());
+        let share = join(&budget, "web");
+        let spare = share.charge_spare(10 * MIB).expect("an eighth of the budget is available for spares");
+        assert!(share.charge_spare(1).is_none());
         let used = spare.into_charge();
-        assert!(part.charge_spare(1).is_some(), "it serves now");
+        assert!(share.charge_spare(1).is_some(), "the first instance is no longer a spare");
         drop(used);
         assert_eq!(budget.usage().used, Memory(0));
     }

@@ -24,41 +24,45 @@ const HEADER_BYTES: usize = MAGIC.len() + SHA256_OUTPUT_LEN;
 /// Largest compiled module that is read: four times what the largest known interpreters compile to.
 pub(super) const CODE_BYTES_MAX: u64 = 512 << 20;
 
-/// Code that may be run as it is: what `precompile_component` of this very wasmtime, set up like the cache's engine,
-/// returned. [`Trusted::compiled`] makes one of what our own compiler has just given us, and [`Cache::read`] from a file
-/// that
+/// Machine code that is safe to run: the output of `precompile_component` from this version of wasmtime, with the
+/// settings of the cache's engine. [`TrustedCode::from_compiler`] wraps the output of Orca's own compiler.
+/// [`Cache::read`] returns the content of a file only if the file
 ///
 /// 1. carries a checksum over its content, its module's digest and the key of the engine (wasmtime's version and every
-///    setting that shapes code), so it is whole and was written by a process that compiled this module so; and
-/// 2. belongs to our user and can be written by nobody else, so that process was ours: whoever can forge it can replace
-///    this program as well.
+///    setting that shapes code), so it is complete and was compiled from this module with these settings; and
+/// 2. belongs to this process's user and is not writable by others. An attacker who can forge such a file can also
+///    replace the Orca binary.
 ///
-/// The bytes were read into our memory before they were checked, and nobody can change them in between.
-pub(super) struct Trusted(Vec<u8>);
+/// The bytes are read into memory before they are checked, so they cannot change between the check and their use.
+pub(super) struct TrustedCode(Vec<u8>);
 
 #[derive(Debug)]
 pub(super) struct Cache {
     directory: PathBuf,
     /// Identifies the compiler. Only its own output is usable.
-    compiler: String,
+    compiler_id: String,
     /// The error from the last attempt to write to the cache.
-    fault: Mutex<Option<String>>,
+    write_error: Mutex<Option<String>>,
 }
 
 impl Cache {
-    /// An unwritable cache only makes module loading slower.
+    /// Opens the cache. An unwritable directory is not an error, because it only makes module loading slower.
     pub(super) fn open(directory: PathBuf, engine: &wasmtime::Engine) -> io::Result<Cache> {
-        let fault = make(&directory).err().map(|error| words(&directory, &error));
-        if let Some(fault) = &fault {
-            tracing::warn!(fault, "compiled modules cannot be saved; each is compiled again when it is loaded");
+        let write_error = create_directory(&directory).err().map(|error| describe_error(&directory, &error));
+        if let Some(message) = &write_error {
+            tracing::warn!(
+                fault = message,
+                "compiled modules cannot be saved; each is compiled again when it is loaded"
+            );
         }
-        let mut compiler = hex(&compiler_key(engine));
-        compiler.truncate(16);
-        Ok(Cache { directory, compiler, fault: Mutex::new(fault) })
+
+        let mut compiler_id = hex(&compiler_key(engine));
+        compiler_id.truncate(16);
+        Ok(Cache { directory, compiler_id, write_error: Mutex::new(write_error) })
     }
 
     /// The code for a module, if it is cached, intact and owned by this user.
-    pub(super) fn read(&self, module_digest: &str) -> io::Result<Option<Trusted>> {
+    pub(super) fn read(&self, module_digest: &str) -> io::Result<Option<TrustedCode>> {
         let path = self.path(module_digest);
         let mut file = match File::open(&path) {
             Ok(file) => file,
@@ -68,37 +72,40 @@ impl Cache {
             }
             Err(error) => return Err(error),
         };
+
         let metadata = file.metadata()?;
         // Code that another user could have put here is never run.
-        let ours = metadata.uid() == rustix::process::geteuid().as_raw() && metadata.mode() & 0o022 == 0;
-        if !ours || metadata.len() > CODE_BYTES_MAX {
+        let is_trusted = metadata.uid() == rustix::process::geteuid().as_raw() && metadata.mode() & 0o022 == 0;
+        if !is_trusted || metadata.len() > CODE_BYTES_MAX {
             return Ok(None);
         }
+
         let mut bytes = Vec::with_capacity(usize::try_from(metadata.len()).unwrap_or(0));
         file.read_to_end(&mut bytes)?;
         if bytes.len() < HEADER_BYTES || bytes[..HEADER_BYTES] != self.header(module_digest, &bytes[HEADER_BYTES..]) {
             return Ok(None);
         }
-        // Determines the eviction order. On failure, the file is only evicted earlier.
+
+        // The modification time determines the eviction order. On failure, the file is only evicted earlier.
         let _ = file.set_modified(SystemTime::now());
         bytes.drain(..HEADER_BYTES);
-        Ok(Some(Trusted(bytes)))
+        Ok(Some(TrustedCode(bytes)))
     }
 
     /// Writes the code of a module atomically, even on power loss.
     pub(super) fn write(&self, module_digest: &str, code: &[u8]) -> io::Result<()> {
         let written = self.try_write(module_digest, code);
-        let fault = written.as_ref().err().map(|error| words(&self.directory, error));
-        *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+        let write_error = written.as_ref().err().map(|error| describe_error(&self.directory, error));
+        *self.write_error.lock().unwrap_or_else(PoisonError::into_inner) = write_error;
         written
     }
 
-    pub(super) fn fault(&self) -> Option<String> {
-        self.fault.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn write_error(&self) -> Option<String> {
+        self.write_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn try_write(&self, module_digest: &str, code: &[u8]) -> io::Result<()> {
-        make(&self.directory)?;
+        create_directory(&self.directory)?;
         let path = self.path(module_digest);
         let new = path.with_extension(format!("{}.new", std::process::id()));
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
@@ -111,11 +118,12 @@ impl Cache {
 
     fn header(&self, module_digest: &str, code: &[u8]) -> [u8; HEADER_BYTES] {
         let mut context = Context::new(&SHA256);
-        for part in [self.compiler.as_bytes(), module_digest.as_bytes(), code] {
+        for part in [self.compiler_id.as_bytes(), module_digest.as_bytes(), code] {
             // The length prefix keeps different lists of parts from producing the same bytes.
             context.update(&(part.len() as u64).to_le_bytes());
             context.update(part);
         }
+
         let mut header = [0; HEADER_BYTES];
         header[..MAGIC.len()].copy_from_slice(MAGIC);
         header[MAGIC.len()..].copy_from_slice(context.finish().as_ref());
@@ -127,12 +135,12 @@ impl Cache {
     }
 
     fn suffix(&self) -> String {
-        format!("-{}.cwasm", self.compiler)
+        format!("-{}.cwasm", self.compiler_id)
     }
 
     /// Deletes the code of modules that are no longer needed, and code compiled by another version.
-    pub(super) fn sweep(&self, named: &BTreeSet<String>) -> io::Result<()> {
-        module_files::sweep(&self.directory, &self.suffix(), named)
+    pub(super) fn sweep(&self, desired_digests: &BTreeSet<String>) -> io::Result<()> {
+        module_files::sweep(&self.directory, &self.suffix(), desired_digests)
     }
 
     pub(super) fn directory(&self) -> &Path {
@@ -140,22 +148,22 @@ impl Cache {
     }
 }
 
-fn make(directory: &Path) -> io::Result<()> {
+fn create_directory(directory: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
-fn words(directory: &Path, error: &io::Error) -> String {
+fn describe_error(directory: &Path, error: &io::Error) -> String {
     format!("compiled modules in {}: {error}", directory.display())
 }
 
-impl Trusted {
+impl TrustedCode {
     /// Wraps code that this engine's compiler, in this process or a child, returned through memory or a private pipe.
-    pub(super) fn compiled(code: Vec<u8>) -> Trusted {
-        Trusted(code)
+    pub(super) fn from_compiler(code: Vec<u8>) -> TrustedCode {
+        TrustedCode(code)
     }
 }
 
-impl AsRef<[u8]> for Trusted {
+impl AsRef<[u8]> for TrustedCode {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }

@@ -16,33 +16,35 @@ pub(super) const MEMORIES_MAX: u32 = INSTANCES_MAX * 2;
 /// The pool size where the 8 TiB for [`MEMORIES_MAX`] cannot be reserved. Some ARM64 kernels give a process 512 GiB of
 /// addresses, of which about two thirds are contiguous.
 pub(super) const MEMORIES_MIN: u32 = 64;
-/// Entries of all of an instance's tables together: its functions that are called through pointers. Large
-/// interpreters have some ten thousand.
+/// Maximum entries in all tables of an instance, which hold the functions that are called through pointers. Large
+/// interpreters have some tens of thousands.
 pub(super) const TABLE_ENTRIES_MAX: usize = 20_000;
 /// Maximum modules in one component: the main module, toolchain shims and the parts of an interpreter.
 pub(super) const CORE_INSTANCES_MAX: usize = 64;
 /// Stack of a finished instance that stays resident for reuse.
-const KEPT_STACK_BYTES: usize = 16 << 10;
+const RESIDENT_STACK_BYTES: usize = 16 << 10;
 /// Idle pool slots that keep resident memory.
-const KEPT_INSTANCES_MAX: u32 = 32;
+const WARM_SLOTS_MAX: u32 = 32;
 
 /// Creates an engine with a pool of `memories` linear memories, or of [`MEMORIES_MIN`] if the address space is too small
 /// for that. Returns the size of the pool too.
-pub(super) fn create_engine(kept_bytes: usize, memories: u32) -> wasmtime::Result<(Engine, u32)> {
-    let create = |memories| Engine::new(&config(kept_bytes, memories)).map(|engine| (engine, memories));
-    create(memories).or_else(|error| {
-        let reduced = create(MEMORIES_MIN)?;
-        tracing::warn!(
-            error = format!("{error:#}"),
-            instances_max = MEMORIES_MIN,
-            "cannot reserve the usual address space for Wasm instances; fewer can run concurrently on this node"
-        );
-        Ok(reduced)
-    })
+pub(super) fn create_engine(resident_bytes: usize, memories: u32) -> wasmtime::Result<(Engine, u32)> {
+    let error = match Engine::new(&config(resident_bytes, memories)) {
+        Ok(engine) => return Ok((engine, memories)),
+        Err(error) => error,
+    };
+
+    let engine = Engine::new(&config(resident_bytes, MEMORIES_MIN))?;
+    tracing::warn!(
+        error = format!("{error:#}"),
+        instances_max = MEMORIES_MIN,
+        "cannot reserve the usual address space for Wasm instances; fewer can run concurrently on this node"
+    );
+    Ok((engine, MEMORIES_MIN))
 }
 
 /// The engine's settings. The arguments do not affect the compiled code.
-pub(super) fn config(kept_bytes: usize, memories: u32) -> Config {
+pub(super) fn config(resident_bytes: usize, memories: u32) -> Config {
     let mut pool = PoolingAllocationConfig::new();
     pool.total_component_instances(INSTANCES_MAX)
         .total_stacks(INSTANCES_MAX)
@@ -53,15 +55,16 @@ pub(super) fn config(kept_bytes: usize, memories: u32) -> Config {
         .max_memories_per_component(CORE_INSTANCES_MAX as u32)
         .max_tables_per_component(CORE_INSTANCES_MAX as u32)
         .table_elements(TABLE_ENTRIES_MAX)
-        .linear_memory_keep_resident(kept_bytes)
+        .linear_memory_keep_resident(resident_bytes)
         .table_keep_resident(16 << 10)
         // Otherwise each stack would stay resident at its peak size.
-        .async_stack_keep_resident(KEPT_STACK_BYTES)
+        .async_stack_keep_resident(RESIDENT_STACK_BYTES)
         // If the kernel can report which pages an instance wrote, only those are cleared.
         .pagemap_scan(Enabled::Auto)
-        .max_unused_warm_slots(KEPT_INSTANCES_MAX);
+        .max_unused_warm_slots(WARM_SLOTS_MAX);
+
     let mut config = Config::new();
-    inspect::restrict(&mut config);
+    inspect::disable_unsupported_features(&mut config);
     config
         .wasm_component_model(true)
         .epoch_interruption(true)
@@ -73,26 +76,30 @@ pub(super) fn config(kept_bytes: usize, memories: u32) -> Config {
 #[cfg(test)]
 mod tests {
     use super::super::cache::compiler_key;
-    use super::inspect::tests::{core, with_module};
+    use super::inspect::tests::{component_with_module, core_module_with};
     use super::*;
 
     #[test]
-    fn the_engine_that_runs_modules_has_off_what_is_not_offered() {
-        let bytes = with_module(&core(&[(5, &[1, 4, 1])]));
+    fn the_engine_disables_unsupported_features() {
+        let bytes = component_with_module(&core_module_with(&[(5, &[1, 4, 1])]));
         let engine = Engine::new(&config(0, MEMORIES_MIN)).expect("an engine");
         assert!(engine.precompile_component(&bytes).is_err());
+
         // Code compiled with the feature enabled belongs to another engine, so its files are cache misses.
-        let mut wider = config(0, MEMORIES_MIN);
-        wider.wasm_memory64(true);
-        let other = Engine::new(&wider).expect("an engine");
-        let key = compiler_key;
-        assert_ne!(key(&engine), key(&other));
-        assert_eq!(key(&engine), key(&Engine::new(&config(64 << 10, MEMORIES_MAX)).expect("an engine")));
+        let mut memory64_config = config(0, MEMORIES_MIN);
+        memory64_config.wasm_memory64(true);
+        let other = Engine::new(&memory64_config).expect("an engine");
+
+        assert_ne!(compiler_key(&engine), compiler_key(&other));
+        assert_eq!(
+            compiler_key(&engine),
+            compiler_key(&Engine::new(&config(64 << 10, MEMORIES_MAX)).expect("an engine"))
+        );
     }
 
     #[test]
     fn a_pool_that_exceeds_the_address_space_is_reduced() {
-        // 4 PiB.
+        // This pool would need 4 PiB of address space.
         let (_, memories) = create_engine(0, 1 << 20).expect("an engine");
         assert_eq!(memories, MEMORIES_MIN);
         assert_eq!(create_engine(0, MEMORIES_MIN + 1).expect("an engine").1, MEMORIES_MIN + 1);

@@ -11,7 +11,7 @@ use wasmtime_wasi_http::p2::bindings::http::types::ErrorCode;
 
 /// Maximum stack frames of the module in an error message.
 const FRAMES_MAX: usize = 3;
-/// Longest name of a function that is shown: generic Rust has names of kilobytes.
+/// Maximum displayed length of a function name. The names of generic Rust functions can be kilobytes long.
 const FUNCTION_NAME_MAX: usize = 120;
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -20,40 +20,41 @@ pub enum CallError {
     Busy { concurrency: u32 },
     #[error("the node has reached its limit of module instances")]
     NodeBusy,
-    /// Before the instance started.
+    /// The budget was exhausted before the instance started.
     #[error(
-        "not enough memory for an instance, which needs {wanted} to start: the modules on this node share {total}, \
-         of which one service can use at most {most}"
+        "not enough memory for an instance, which needs {needed} to start: the modules on this node share {total}, \
+         of which one service can use at most {service_limit}"
     )]
-    NoMemory { wanted: Memory, most: Memory, total: Memory },
-    /// While the instance was running.
+    NoMemory { needed: Memory, service_limit: Memory, total: Memory },
+    /// The budget was exhausted while the instance was running.
     #[error(
         "the module requested more memory than is available: the modules on this node share {total}, of which one \
-         service can use at most {most}{}", at(.place)
+         service can use at most {service_limit}{}", location_suffix(.location)
     )]
-    MemoryShort { most: Memory, total: Memory, place: Option<String> },
+    BudgetExhausted { service_limit: Memory, total: Memory, location: Option<String> },
     #[error("the replica is stopping")]
     Stopped,
-    #[error("the module took longer than {limit:?}{}", at(.place))]
-    TimedOut { limit: Duration, place: Option<String> },
-    #[error("the module needed more than {limit} of memory{}", at(.place))]
-    OutOfMemory { limit: Memory, place: Option<String> },
-    #[error("trap: {trap}{}", at(.place))]
-    Trapped { trap: String, place: Option<String> },
+    #[error("the module took longer than {limit:?}{}", location_suffix(.location))]
+    TimedOut { limit: Duration, location: Option<String> },
+    #[error("the module needed more than {limit} of memory{}", location_suffix(.location))]
+    OutOfMemory { limit: Memory, location: Option<String> },
+    #[error("trap: {trap}{}", location_suffix(.location))]
+    Trapped { trap: String, location: Option<String> },
     #[error("the module exited without a response")]
-    NoAnswer,
+    NoResponse,
     #[error("the module responded with an error: {code}")]
     Refused { code: String },
     #[error("the module exited with code {code}")]
     Exited { code: i32 },
-    #[error("the module does not export {wanted}")]
-    NotExported { wanted: &'static str },
+    #[error("the module does not export {interface}")]
+    NotExported { interface: &'static str },
     #[error("the runtime failed: {problem}")]
     Runtime { problem: String },
 }
 
-fn at(place: &Option<String>) -> String {
-    place.as_ref().map(|place| format!(" at {place}")).unwrap_or_default()
+/// Formats the stack location of a failure for the end of an error message.
+fn location_suffix(location: &Option<String>) -> String {
+    location.as_ref().map(|location| format!(" at {location}")).unwrap_or_default()
 }
 
 /// The error that the epoch callback raises in a module that has passed its deadline.
@@ -68,28 +69,33 @@ pub(super) struct CallContext {
     /// Whether an allocation was ever denied because it exceeded the service's limit.
     pub(super) memory_denied: bool,
     /// Set if an allocation was denied because the node's budget was exhausted: the per-service and total limits.
-    pub(super) memory_short: Option<(Memory, Memory)>,
+    pub(super) exhausted_budget: Option<(Memory, Memory)>,
 }
 
 impl CallError {
-    pub(super) fn of(error: &wasmtime::Error, circumstances: &CallContext) -> CallError {
-        let place = place(error);
+    pub(super) fn classify(error: &wasmtime::Error, context: &CallContext) -> CallError {
+        let location = stack_location(error);
         if error.downcast_ref::<DeadlineExceeded>().is_some() {
-            return CallError::TimedOut { limit: circumstances.timeout, place };
+            return CallError::TimedOut { limit: context.timeout, location };
         }
+
         if let Some(exit) = error.downcast_ref::<I32Exit>() {
             return CallError::Exited { code: exit.0 };
         }
+
         if error.downcast_ref::<wasmtime::PoolConcurrencyLimitError>().is_some() {
             return CallError::NodeBusy;
         }
+
         // After a denied allocation, a module usually fails in a language-specific way: abort, panic or null.
-        if circumstances.memory_denied {
-            return CallError::OutOfMemory { limit: circumstances.memory, place };
+        if context.memory_denied {
+            return CallError::OutOfMemory { limit: context.memory, location };
         }
-        if let Some((most, total)) = circumstances.memory_short {
-            return CallError::MemoryShort { most, total, place };
+
+        if let Some((service_limit, total)) = context.exhausted_budget {
+            return CallError::BudgetExhausted { service_limit, total, location };
         }
+
         let trap = match error.downcast_ref::<Trap>() {
             Some(trap) => trap.to_string(),
             None => match exceeded_limit(error) {
@@ -97,7 +103,7 @@ impl CallError {
                 None => error.root_cause().to_string(),
             },
         };
-        CallError::Trapped { trap, place }
+        CallError::Trapped { trap, location }
     }
 
     pub(super) fn refused(code: &ErrorCode) -> CallError {
@@ -116,7 +122,7 @@ fn exceeded_limit(error: &wasmtime::Error) -> Option<&'static str> {
 }
 
 /// The module's own innermost functions, innermost first. The frames above them are its language's panic handling.
-fn place(error: &wasmtime::Error) -> Option<String> {
+fn stack_location(error: &wasmtime::Error) -> Option<String> {
     let backtrace = error.downcast_ref::<WasmBacktrace>()?;
     let names: Vec<String> = backtrace
         .frames()
@@ -126,8 +132,9 @@ fn place(error: &wasmtime::Error) -> Option<String> {
             None => format!("function {}", frame.func_index()),
         })
         .collect();
-    let own = names.iter().position(|name| !is_machinery(name)).unwrap_or(0);
-    let shown: Vec<&str> = names[own..].iter().take(FRAMES_MAX).map(String::as_str).collect();
+
+    let first_module_frame = names.iter().position(|name| !is_runtime_frame(name)).unwrap_or(0);
+    let shown: Vec<&str> = names[first_module_frame..].iter().take(FRAMES_MAX).map(String::as_str).collect();
     (!shown.is_empty()).then(|| shown.join(" < "))
 }
 
@@ -139,15 +146,16 @@ fn function_name(mangled: &str) -> String {
     }
 }
 
-fn is_machinery(name: &str) -> bool {
+/// Whether the function belongs to the standard library or the panic handling of the module's language.
+fn is_runtime_frame(name: &str) -> bool {
     let name = name.trim_start_matches(['<', '&']);
     ["std::", "core::", "alloc::", "__rust", "rust_", "__rdl", "__rg", "abort"]
         .iter()
-        .any(|start| name.starts_with(start))
+        .any(|prefix| name.starts_with(prefix))
 }
 
 impl CallError {
-    /// Whether it is certain that nothing of the module has run.
+    /// Whether it is certain that no code of the module has run.
     pub fn precedes_run(&self) -> bool {
         matches!(self, CallError::Busy { .. } | CallError::NodeBusy | CallError::NoMemory { .. })
     }
@@ -156,14 +164,15 @@ impl CallError {
 impl From<&CallError> for orca_dataplane::ModuleError {
     fn from(error: &CallError) -> orca_dataplane::ModuleError {
         use orca_dataplane::ModuleError;
+
         match error {
             CallError::Busy { .. } | CallError::NodeBusy => ModuleError::Busy,
-            CallError::NoMemory { .. } | CallError::MemoryShort { .. } => ModuleError::NodeMemory,
+            CallError::NoMemory { .. } | CallError::BudgetExhausted { .. } => ModuleError::NodeMemory,
             CallError::Stopped | CallError::NotExported { .. } => ModuleError::Unavailable,
             CallError::TimedOut { .. } => ModuleError::TimedOut,
             CallError::OutOfMemory { .. } => ModuleError::TooMuchMemory,
             CallError::Trapped { .. }
-            | CallError::NoAnswer
+            | CallError::NoResponse
             | CallError::Refused { .. }
             | CallError::Exited { .. }
             | CallError::Runtime { .. } => ModuleError::Trapped,

@@ -22,13 +22,13 @@ use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 use super::budget::Charge;
 use super::config::{CORE_INSTANCES_MAX, TABLE_ENTRIES_MAX};
 use super::failure::DeadlineExceeded;
+use super::fast_path::FastPathCredit;
 use super::outbound::{Outbound, Policy};
-use super::pace::Pace;
 use crate::module_log::{LINE_BYTES_MAX, Source, Writer};
 
 /// The memory that an instance uses besides its linear memory: its stack, tables and host state.
 pub(super) const OVERHEAD_BYTES: u64 = 256 << 10;
-/// Bytes of output that are taken in one write.
+/// Maximum bytes of output accepted in one write.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 /// The host's side of one instance.
@@ -50,28 +50,31 @@ pub(super) struct InstanceConfig<'a> {
     pub(super) charge: &'a Arc<Charge>,
     pub(super) log: &'a Writer,
     pub(super) outbound: &'a Arc<Policy>,
-    pub(super) pace: &'a Arc<Pace>,
+    pub(super) fast_path: &'a Arc<FastPathCredit>,
     pub(super) deadline: Deadline,
 }
 
 impl Guest {
-    pub(super) fn store(engine: &wasmtime::Engine, allotment: InstanceConfig<'_>) -> Store<Guest> {
-        let InstanceConfig { env, memory, host, charge, log, outbound, pace, deadline } = allotment;
-        let bytes = |size: Memory| usize::try_from(size.0).unwrap_or(usize::MAX);
+    pub(super) fn create_store(engine: &wasmtime::Engine, config: InstanceConfig<'_>) -> Store<Guest> {
+        let InstanceConfig { env, memory, host, charge, log, outbound, fast_path, deadline } = config;
+
         let mut wasi = WasiCtx::builder();
         for (name, value) in env {
             wasi.env(name, value.as_str());
         }
-        wasi.stdout(Lines::new(Source::Stdout, log, pace))
-            .stderr(Lines::new(Source::Stderr, log, pace))
+
+        wasi.stdout(LogOutput::new(Source::Stdout, log, fast_path))
+            .stderr(LogOutput::new(Source::Stderr, log, fast_path))
             .allow_tcp(false)
             .allow_udp(false)
             .allow_ip_name_lookup(false)
             .max_random_size(host.random_size.0);
+
         let mut http = WasiHttpCtx::new();
-        http.set_field_size_limit(bytes(host.header_size));
+        http.set_field_size_limit(saturating_bytes(host.header_size));
         let mut resources = ResourceTable::new();
         resources.set_max_capacity(host.resources as usize);
+
         let guest = Guest {
             wasi: wasi.build(),
             http,
@@ -80,10 +83,11 @@ impl Guest {
             usage: Usage::new(memory, Arc::clone(charge)),
             deadline,
         };
+
         let mut store = Store::new(engine, guest);
         store.limiter(|guest| &mut guest.usage);
-        store.set_hostcall_fuel(bytes(host.call_size));
-        Guest::begin(&mut store);
+        store.set_hostcall_fuel(saturating_bytes(host.call_size));
+        Guest::start_time_slice(&mut store);
         store.epoch_deadline_callback(|store: StoreContextMut<'_, Guest>| match store.data().deadline.has_passed() {
             true => Err(DeadlineExceeded.into()),
             false => Ok(UpdateDeadline::Yield(1)),
@@ -92,7 +96,7 @@ impl Guest {
     }
 
     /// Marks the start of execution.
-    pub(super) fn begin(store: &mut Store<Guest>) {
+    pub(super) fn start_time_slice(store: &mut Store<Guest>) {
         // A running instance checks the clock and yields on every tick except the first, which may come immediately,
         // when most instances have just started and are about to finish.
         store.set_epoch_deadline(2);
@@ -103,9 +107,13 @@ impl Guest {
     }
 
     /// Whether an allocation was denied because the node's budget was exhausted.
-    pub(super) fn memory_was_short(&self) -> bool {
-        self.usage.memory_was_short
+    pub(super) fn budget_was_exhausted(&self) -> bool {
+        self.usage.budget_was_exhausted
     }
+}
+
+fn saturating_bytes(size: Memory) -> usize {
+    usize::try_from(size.0).unwrap_or(usize::MAX)
 }
 
 impl WasiView for Guest {
@@ -126,29 +134,29 @@ pub(super) struct Deadline {
     start: Instant,
     /// Nanoseconds after `start`.
     at: Arc<AtomicU64>,
-    moved: Arc<AtomicBool>,
+    is_extended: Arc<AtomicBool>,
 }
 
 impl Deadline {
-    pub(super) fn after(span: Duration) -> Deadline {
-        let deadline = Deadline { start: Instant::now(), at: Arc::default(), moved: Arc::default() };
-        deadline.begin(span);
+    pub(super) fn after(timeout: Duration) -> Deadline {
+        let deadline = Deadline { start: Instant::now(), at: Arc::default(), is_extended: Arc::default() };
+        deadline.restart(timeout);
         deadline
     }
 
-    /// Sets the deadline to `span` from now, when the request starts.
-    pub(super) fn begin(&self, span: Duration) {
-        self.set(span);
+    /// Sets the deadline to `timeout` from now, when the request starts.
+    pub(super) fn restart(&self, timeout: Duration) {
+        self.set(timeout);
     }
 
-    /// Sets the deadline to `span` from now, when the response starts.
-    pub(super) fn extend(&self, span: Duration) {
-        self.set(span);
-        self.moved.store(true, Ordering::Relaxed);
+    /// Sets the deadline to `timeout` from now, when the response starts.
+    pub(super) fn extend(&self, timeout: Duration) {
+        self.set(timeout);
+        self.is_extended.store(true, Ordering::Relaxed);
     }
 
-    fn set(&self, span: Duration) {
-        let at = self.start.elapsed().saturating_add(span).as_nanos();
+    fn set(&self, timeout: Duration) {
+        let at = self.start.elapsed().saturating_add(timeout).as_nanos();
         self.at.store(u64::try_from(at).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
@@ -157,8 +165,8 @@ impl Deadline {
     }
 
     /// Whether the response has started.
-    pub(super) fn has_moved(&self) -> bool {
-        self.moved.load(Ordering::Relaxed)
+    pub(super) fn is_extended(&self) -> bool {
+        self.is_extended.load(Ordering::Relaxed)
     }
 
     fn has_passed(&self) -> bool {
@@ -176,7 +184,7 @@ struct Usage {
     memory_denied: bool,
     /// The instance's charge against the shared budget.
     charge: Arc<Charge>,
-    memory_was_short: bool,
+    budget_was_exhausted: bool,
 }
 
 impl Usage {
@@ -189,26 +197,28 @@ impl Usage {
             pending: 0,
             memory_denied: false,
             charge,
-            memory_was_short: false,
+            budget_was_exhausted: false,
         }
     }
 }
 
 impl ResourceLimiter for Usage {
     fn memory_growing(&mut self, current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
-        let more = desired.saturating_sub(current);
-        let total = self.memory_bytes.saturating_add(more);
+        let growth = desired.saturating_sub(current);
+        let total = self.memory_bytes.saturating_add(growth);
         // The module's own declared maximum is not a host limit and is not logged.
         if total > self.memory_bytes_max {
             self.memory_denied |= maximum.is_none_or(|maximum| desired <= maximum);
             return Ok(false);
         }
+
         if !self.charge.grow_to(OVERHEAD_BYTES + total as u64) {
-            self.memory_was_short = true;
+            self.budget_was_exhausted = true;
             return Ok(false);
         }
+
         self.memory_bytes = total;
-        self.pending = more;
+        self.pending = growth;
         Ok(true)
     }
 
@@ -243,40 +253,42 @@ impl ResourceLimiter for Usage {
 /// Splits standard output or error into log lines. All handles of an instance share the partial line, which is logged
 /// when the instance exits.
 #[derive(Clone)]
-struct Lines(Arc<Mutex<Partial>>);
+struct LogOutput(Arc<Mutex<LineBuffer>>);
 
-struct Partial {
+struct LineBuffer {
     source: Source,
     log: Writer,
-    pace: Arc<Pace>,
+    fast_path: Arc<FastPathCredit>,
     line: Vec<u8>,
 }
 
-impl Lines {
-    fn new(source: Source, log: &Writer, pace: &Arc<Pace>) -> Lines {
-        let (log, pace) = (log.clone(), Arc::clone(pace));
-        Lines(Arc::new(Mutex::new(Partial { source, log, pace, line: Vec::new() })))
+impl LogOutput {
+    fn new(source: Source, log: &Writer, fast_path: &Arc<FastPathCredit>) -> LogOutput {
+        let log = log.clone();
+        let fast_path = Arc::clone(fast_path);
+        LogOutput(Arc::new(Mutex::new(LineBuffer { source, log, fast_path, line: Vec::new() })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Partial> {
+    fn lock(&self) -> MutexGuard<'_, LineBuffer> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Partial {
+impl LineBuffer {
     fn push(&mut self, mut bytes: &[u8]) {
-        self.pace.lingered();
+        self.fast_path.reset();
         while let Some(newline) = bytes.iter().position(|byte| *byte == b'\n') {
-            let (end, rest) = bytes.split_at(newline);
+            let (line_end, rest) = bytes.split_at(newline);
             if self.line.is_empty() {
-                self.log.bytes(self.source, end);
+                self.log.bytes(self.source, line_end);
             } else {
-                self.line.extend_from_slice(end);
+                self.line.extend_from_slice(line_end);
                 self.log.bytes(self.source, &self.line);
                 self.line.clear();
             }
             bytes = &rest[1..];
         }
+
         self.line.extend_from_slice(bytes);
         if self.line.len() > LINE_BYTES_MAX {
             self.log.bytes(self.source, &self.line);
@@ -285,7 +297,7 @@ impl Partial {
     }
 }
 
-impl Drop for Partial {
+impl Drop for LineBuffer {
     fn drop(&mut self) {
         if !self.line.is_empty() {
             self.log.bytes(self.source, &self.line);
@@ -293,13 +305,13 @@ impl Drop for Partial {
     }
 }
 
-impl IsTerminal for Lines {
+impl IsTerminal for LogOutput {
     fn is_terminal(&self) -> bool {
         false
     }
 }
 
-impl StdoutStream for Lines {
+impl StdoutStream for LogOutput {
     fn p2_stream(&self) -> Box<dyn OutputStream> {
         Box::new(self.clone())
     }
@@ -310,12 +322,12 @@ impl StdoutStream for Lines {
 }
 
 #[wasmtime_wasi::async_trait]
-impl Pollable for Lines {
+impl Pollable for LogOutput {
     async fn ready(&mut self) {}
 }
 
 #[wasmtime_wasi::async_trait]
-impl OutputStream for Lines {
+impl OutputStream for LogOutput {
     fn write(&mut self, bytes: Bytes) -> StreamResult<()> {
         self.lock().push(&bytes);
         Ok(())

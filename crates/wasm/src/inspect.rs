@@ -6,17 +6,17 @@ use wasmparser::{Parser, Payload, Validator, WasmFeatures};
 
 /// The WebAssembly features that modules may use: all that the WASI 0.2 toolchains emit. Wasmtime's other features are
 /// disabled, because no toolchain needs them and each adds risk.
-const OFFERED: WasmFeatures = WasmFeatures::WASM2
+const SUPPORTED_FEATURES: WasmFeatures = WasmFeatures::WASM2
     .union(WasmFeatures::EXTENDED_CONST)
     .union(WasmFeatures::COMPONENT_MODEL)
     .difference(WasmFeatures::GC_TYPES);
 
 /// The first bytes of a core module and of a component.
-const MODULE: &[u8] = b"\0asm\x01\0\0\0";
-const COMPONENT: &[u8] = b"\0asm\x0d\0\x01\0";
+const MODULE_HEADER: &[u8] = b"\0asm\x01\0\0\0";
+const COMPONENT_HEADER: &[u8] = b"\0asm\x0d\0\x01\0";
 
 /// The disabled features with their common names.
-const FEATURES: [(WasmFeatures, &str); 18] = [
+const DISABLED_FEATURES: [(WasmFeatures, &str); 18] = [
     (WasmFeatures::MEMORY64, "64-bit memories (memory64)"),
     (WasmFeatures::MULTI_MEMORY, "several memories in one module (multi-memory)"),
     (WasmFeatures::RELAXED_SIMD, "relaxed SIMD"),
@@ -41,52 +41,64 @@ const FEATURES: [(WasmFeatures, &str); 18] = [
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum InvalidModule {
-    #[error("the module is {what}; {fix}")]
-    NotAComponent { what: String, fix: String },
+    #[error("the module is {file_format}; {fix}")]
+    NotAComponent {
+        #[serde(rename = "what")]
+        file_format: String,
+        fix: String,
+    },
     #[error(
         "the module needs {}, which Orca does not provide; rebuild it without these features (for Rust, remove the \
-         `-C target-feature` flags)", listed(.0)
+         `-C target-feature` flags)", join_names(.0)
     )]
-    Needs(Vec<String>),
+    #[serde(rename = "needs")]
+    UnsupportedFeatures(Vec<String>),
     #[error(
         "the module file is truncated after {bytes} bytes; build or download it again, and compare its size with \
          the original"
     )]
-    CutShort { bytes: usize },
+    #[serde(rename = "cut_short")]
+    Truncated { bytes: usize },
     #[error("the module is not a valid component: {0}; build it again with current tools")]
     Invalid(String),
 }
 
-/// Disables the features that are not offered.
-pub(super) fn restrict(config: &mut wasmtime::Config) {
-    for (feature, _) in FEATURES {
+/// Disables the features that modules may not use.
+pub(super) fn disable_unsupported_features(config: &mut wasmtime::Config) {
+    for (feature, _) in DISABLED_FEATURES {
         config.wasm_features(feature, false);
     }
 }
 
 /// If the file is not a component, returns its format and a suggested fix.
-pub(super) fn foreign(bytes: &[u8]) -> Option<InvalidModule> {
+pub(super) fn check_format(bytes: &[u8]) -> Option<InvalidModule> {
     // A file that ends within the header may be a truncated component.
-    let is_cut = !bytes.is_empty() && (COMPONENT.starts_with(bytes) || MODULE.starts_with(bytes));
-    if is_cut && bytes.len() < COMPONENT.len() {
-        return Some(InvalidModule::CutShort { bytes: bytes.len() });
+    let is_header_prefix =
+        !bytes.is_empty() && (COMPONENT_HEADER.starts_with(bytes) || MODULE_HEADER.starts_with(bytes));
+    if is_header_prefix && bytes.len() < COMPONENT_HEADER.len() {
+        return Some(InvalidModule::Truncated { bytes: bytes.len() });
     }
-    not_a_component(bytes)
-        .map(|(what, fix)| InvalidModule::NotAComponent { what: what.to_owned(), fix: fix.to_owned() })
+
+    not_a_component(bytes).map(|(file_format, fix)| InvalidModule::NotAComponent {
+        file_format: file_format.to_owned(),
+        fix: fix.to_owned(),
+    })
 }
 
 /// The format of a file that is not a component, and a suggested fix. Detected from the first bytes and, for a core
 /// module, from its imports.
 pub fn not_a_component(bytes: &[u8]) -> Option<(&'static str, &'static str)> {
-    const BUILD: &str = "build it as a component: `cargo build --target wasm32-wasip2`, or `wasm-tools component new`";
+    const BUILD_HINT: &str =
+        "build it as a component: `cargo build --target wasm32-wasip2`, or `wasm-tools component new`";
+
     let text = bytes.trim_ascii_start();
-    let starts = |with: &str| text.get(..with.len()).is_some_and(|start| start.eq_ignore_ascii_case(with.as_bytes()));
+
     Some(match bytes {
-        _ if bytes.starts_with(COMPONENT) => return None,
-        _ if bytes.starts_with(MODULE) => return Some(core_module(bytes)),
-        _ if bytes.starts_with(b"\0asm") => ("a component in a non-standard format", BUILD),
+        _ if bytes.starts_with(COMPONENT_HEADER) => return None,
+        _ if bytes.starts_with(MODULE_HEADER) => return Some(describe_core_module(bytes)),
+        _ if bytes.starts_with(b"\0asm") => ("a component in a non-standard format", BUILD_HINT),
         [] => ("an empty file", "build or download it again"),
-        _ if bytes.starts_with(b"\x7fELF") => ("a Linux executable, not WebAssembly", BUILD),
+        _ if bytes.starts_with(b"\x7fELF") => ("a Linux executable, not WebAssembly", BUILD_HINT),
         _ if bytes.starts_with(b"\x1f\x8b") || bytes.starts_with(b"PK") => {
             ("an archive, not WebAssembly", "unpack it, and specify the .wasm file that it contains")
         }
@@ -97,10 +109,16 @@ pub fn not_a_component(bytes: &[u8]) -> Option<(&'static str, &'static str)> {
             "in the WebAssembly text format, not binary",
             "convert it to binary: `wasm-tools parse in.wat -o out.wasm`",
         ),
-        _ if starts("<!doctype html") || starts("<html") || starts("<?xml") || starts("<head") => (
-            "a web page, not WebAssembly",
-            "the download failed and saved an error page: download it again, with `curl --fail`",
-        ),
+        _ if starts_with_ignore_case(text, "<!doctype html")
+            || starts_with_ignore_case(text, "<html")
+            || starts_with_ignore_case(text, "<?xml")
+            || starts_with_ignore_case(text, "<head") =>
+        {
+            (
+                "a web page, not WebAssembly",
+                "the download failed and saved an error page: download it again, with `curl --fail`",
+            )
+        }
         _ if text.starts_with(b"{") || text.starts_with(b"[") => {
             ("JSON, not WebAssembly", "if it was downloaded, the download saved an error: use `curl --fail`")
         }
@@ -114,28 +132,34 @@ pub fn not_a_component(bytes: &[u8]) -> Option<(&'static str, &'static str)> {
     })
 }
 
+fn starts_with_ignore_case(text: &[u8], prefix: &str) -> bool {
+    text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
+}
+
 /// Detects the target of a core module from its imports.
-fn core_module(bytes: &[u8]) -> (&'static str, &'static str) {
-    let mut from = Vec::new();
+fn describe_core_module(bytes: &[u8]) -> (&'static str, &'static str) {
+    let mut import_modules = Vec::new();
     for payload in Parser::new(0).parse_all(bytes) {
         match payload {
             Ok(Payload::ImportSection(imports)) => {
-                from.extend(imports.into_imports().filter_map(Result::ok).map(|import| import.module.to_owned()));
+                import_modules
+                    .extend(imports.into_imports().filter_map(Result::ok).map(|import| import.module.to_owned()));
             }
             Ok(_) => {}
             Err(_) => break,
         }
     }
-    let has = |start: &str| from.iter().any(|module| module.starts_with(start));
-    if has("wasi_snapshot_preview1") || has("wasi_unstable") {
+
+    let imports_from = |prefix: &str| import_modules.iter().any(|module| module.starts_with(prefix));
+    if imports_from("wasi_snapshot_preview1") || imports_from("wasi_unstable") {
         (
             "a core module for WASI 0.1 (preview 1), not a component",
             "build it for WASI 0.2 (`cargo build --target wasm32-wasip2`), or convert it to a component: `wasm-tools \
              component new --adapt wasi_snapshot_preview1.reactor.wasm`",
         )
-    } else if has("__wbindgen") || has("wbg") {
+    } else if imports_from("__wbindgen") || imports_from("wbg") {
         ("a core module for browsers (wasm-bindgen), not a component", "build it for servers: `--target wasm32-wasip2`")
-    } else if has("gojs") || from.iter().any(|module| module == "go") {
+    } else if imports_from("gojs") || import_modules.iter().any(|module| module == "go") {
         ("a core module for browsers (Go), not a component", "build it with TinyGo: `tinygo build -target=wasip2`")
     } else {
         (
@@ -146,34 +170,36 @@ fn core_module(bytes: &[u8]) -> (&'static str, &'static str) {
 }
 
 /// Explains why a component does not compile; `problem` is the compiler's message.
-pub(super) fn flaw(bytes: &[u8], problem: String) -> InvalidModule {
-    let is_valid = |features| Validator::new_with_features(features).validate_all(bytes);
-    if is_valid(OFFERED).is_ok() {
+pub(super) fn diagnose_failure(bytes: &[u8], problem: String) -> InvalidModule {
+    let validate = |features| Validator::new_with_features(features).validate_all(bytes);
+    if validate(SUPPORTED_FEATURES).is_ok() {
         return InvalidModule::Invalid(problem);
     }
-    match is_valid(WasmFeatures::all()) {
-        Err(error) if error.message().contains("unexpected end") => InvalidModule::CutShort { bytes: bytes.len() },
+
+    match validate(WasmFeatures::all()) {
+        Err(error) if error.message().contains("unexpected end") => InvalidModule::Truncated { bytes: bytes.len() },
         Err(error) => InvalidModule::Invalid(format!("{} at byte {}", error.message(), error.offset())),
         Ok(_) => {
-            let missing = FEATURES.iter().filter(|(feature, _)| is_valid(WasmFeatures::all() - *feature).is_err());
+            let missing =
+                DISABLED_FEATURES.iter().filter(|(feature, _)| validate(WasmFeatures::all() - *feature).is_err());
             let names: Vec<String> = missing.map(|(_, name)| (*name).to_owned()).collect();
-            if names.is_empty() { InvalidModule::Invalid(problem) } else { InvalidModule::Needs(names) }
+            if names.is_empty() { InvalidModule::Invalid(problem) } else { InvalidModule::UnsupportedFeatures(names) }
         }
     }
 }
 
-/// Whether an import is one of those that every module gets.
-pub(super) fn is_offered(import: &str) -> bool {
+/// Whether Orca provides this import to every module.
+pub(super) fn is_supported_import(import: &str) -> bool {
     const PACKAGES: [&str; 6] = ["cli", "clocks", "filesystem", "http", "io", "random"];
-    let sockets = import.starts_with("wasi:sockets/");
-    let offered = PACKAGES.iter().any(|package| import.starts_with(&format!("wasi:{package}/"))) || sockets;
-    offered && import.rsplit_once('@').is_some_and(|(_, version)| version.starts_with("0.2."))
+    let is_sockets = import.starts_with("wasi:sockets/");
+    let is_known_package = PACKAGES.iter().any(|package| import.starts_with(&format!("wasi:{package}/"))) || is_sockets;
+    is_known_package && import.rsplit_once('@').is_some_and(|(_, version)| version.starts_with("0.2."))
 }
 
 /// The suggested fix for unsupported imports.
-pub(super) fn fix_of_imports(names: &[String]) -> &'static str {
-    let is_of = |what: &str| names.iter().any(|name| name.contains(what));
-    if is_of("@0.3") {
+pub(super) fn import_hint(names: &[String]) -> &'static str {
+    let any_contains = |text: &str| names.iter().any(|name| name.contains(text));
+    if any_contains("@0.3") {
         "it is built for WASI 0.3: build it for WASI 0.2 (`--target wasm32-wasip2`)"
     } else if names.iter().any(|name| name.starts_with("`wasi:") && name.contains("@0.2.0-rc")) {
         "it is built for a draft of WASI 0.2: build it again with current tools"
@@ -182,10 +208,11 @@ pub(super) fn fix_of_imports(names: &[String]) -> &'static str {
     }
 }
 
-pub(super) fn listed(names: &[String]) -> String {
+/// Joins names as in "a, b and c".
+pub(super) fn join_names(names: &[String]) -> String {
     match names {
         [] => String::new(),
-        [one] => one.clone(),
+        [only] => only.clone(),
         [first @ .., last] => format!("{} and {last}", first.join(", ")),
     }
 }
@@ -194,92 +221,105 @@ pub(super) fn listed(names: &[String]) -> String {
 pub(super) mod tests {
     use super::*;
 
-    /// A core module of these sections, each with its number.
-    pub fn core(sections: &[(u8, &[u8])]) -> Vec<u8> {
-        sectioned(b"\0asm\x01\0\0\0", sections)
+    /// Encodes a core module from pairs of a section ID and the section's content.
+    pub fn core_module_with(sections: &[(u8, &[u8])]) -> Vec<u8> {
+        encode_sections(b"\0asm\x01\0\0\0", sections)
     }
 
-    /// A component of these sections.
+    /// Encodes a component from pairs of a section ID and the section's content.
     fn component(sections: &[(u8, &[u8])]) -> Vec<u8> {
-        sectioned(b"\0asm\x0d\0\x01\0", sections)
+        encode_sections(b"\0asm\x0d\0\x01\0", sections)
     }
 
-    fn sectioned(head: &[u8], sections: &[(u8, &[u8])]) -> Vec<u8> {
-        let mut bytes = head.to_vec();
+    fn encode_sections(header: &[u8], sections: &[(u8, &[u8])]) -> Vec<u8> {
+        let mut bytes = header.to_vec();
         for (number, section) in sections {
             bytes.push(*number);
-            // LEB128 in two bytes, which is enough here.
+            // Two bytes of LEB128 are enough for the length of these sections.
             bytes.extend([(section.len() & 0x7f) as u8 | 0x80, (section.len() >> 7) as u8]);
             bytes.extend(*section);
         }
         bytes
     }
 
-    pub fn with_module(module: &[u8]) -> Vec<u8> {
+    pub fn component_with_module(module: &[u8]) -> Vec<u8> {
         component(&[(1, module)])
     }
 
     /// Follows the same steps as the compiler.
     fn compile(bytes: &[u8]) -> Result<(), InvalidModule> {
-        if let Some(flaw) = foreign(bytes) {
-            return Err(flaw);
+        if let Some(invalid) = check_format(bytes) {
+            return Err(invalid);
         }
         let mut config = wasmtime::Config::new();
         config.wasm_component_model(true);
-        restrict(&mut config);
+        disable_unsupported_features(&mut config);
         let engine = wasmtime::Engine::new(&config).expect("an engine");
         let compiled = engine.precompile_component(bytes);
-        compiled.map(drop).map_err(|error| flaw(bytes, format!("{error:#}")))
+        compiled.map(drop).map_err(|error| diagnose_failure(bytes, format!("{error:#}")))
     }
 
     #[test]
-    fn what_modules_are_not_offered_is_named() {
+    fn an_error_names_each_unsupported_feature() {
         const FUNCTION: (u8, &[u8]) = (1, &[1, 0x60, 0, 0]);
+
         let mut swizzle = vec![1, 41, 0];
         swizzle.extend([0xfd, 0x0c].into_iter().chain([0; 16]).chain([0xfd, 0x0c]).chain([0; 16]));
         swizzle.extend([0xfd, 0x80, 0x02, 0x1a, 0x0b]);
         swizzle[1] = (swizzle.len() - 2) as u8;
+
         for (name, bytes) in [
-            ("64-bit memories (memory64)", with_module(&core(&[(5, &[1, 4, 1])]))),
-            ("several memories in one module (multi-memory)", with_module(&core(&[(5, &[2, 0, 1, 0, 1])]))),
-            ("tail calls", with_module(&core(&[FUNCTION, (3, &[1, 0]), (10, &[1, 4, 0, 0x12, 0, 0x0b])]))),
-            ("relaxed SIMD", with_module(&core(&[FUNCTION, (3, &[1, 0]), (10, &swizzle)]))),
-            ("threads (shared memory and atomics)", with_module(&core(&[(5, &[1, 3, 1, 1])]))),
-            ("exceptions (exnref)", with_module(&core(&[FUNCTION, (13, &[1, 0, 0])]))),
-            ("garbage collection (gc)", with_module(&core(&[(1, &[1, 0x5f, 0])]))),
+            ("64-bit memories (memory64)", component_with_module(&core_module_with(&[(5, &[1, 4, 1])]))),
+            (
+                "several memories in one module (multi-memory)",
+                component_with_module(&core_module_with(&[(5, &[2, 0, 1, 0, 1])])),
+            ),
+            (
+                "tail calls",
+                component_with_module(&core_module_with(&[FUNCTION, (3, &[1, 0]), (10, &[1, 4, 0, 0x12, 0, 0x0b])])),
+            ),
+            ("relaxed SIMD", component_with_module(&core_module_with(&[FUNCTION, (3, &[1, 0]), (10, &swizzle)]))),
+            ("threads (shared memory and atomics)", component_with_module(&core_module_with(&[(5, &[1, 3, 1, 1])]))),
+            ("exceptions (exnref)", component_with_module(&core_module_with(&[FUNCTION, (13, &[1, 0, 0])]))),
+            ("garbage collection (gc)", component_with_module(&core_module_with(&[(1, &[1, 0x5f, 0])]))),
             ("async functions of components (WASI 0.3)", component(&[(7, &[1, 0x65, 0])])),
         ] {
-            let flaw = compile(&bytes).expect_err(name);
-            let InvalidModule::Needs(names) = &flaw else { panic!("{name}: {flaw:?}") };
-            assert!(names.iter().any(|named| named == name), "{name}: {names:?}");
-            assert!(flaw.to_string().contains("which Orca does not provide; "), "{flaw}");
+            let invalid = compile(&bytes).expect_err(name);
+            let InvalidModule::UnsupportedFeatures(names) = &invalid else { panic!("{name}: {invalid:?}") };
+            assert!(names.iter().any(|listed| listed == name), "{name}: {names:?}");
+            assert!(invalid.to_string().contains("which Orca does not provide; "), "{invalid}");
         }
-        compile(&with_module(&core(&[(5, &[1, 0, 1])]))).expect("one memory of 32 bits is what all have");
+
+        compile(&component_with_module(&core_module_with(&[(5, &[1, 0, 1])])))
+            .expect("a single 32-bit memory is supported");
     }
 
     #[test]
-    fn a_file_that_was_cut_is_said_to_be_so_wherever_it_was_cut() {
+    fn a_file_truncated_at_any_length_is_reported_as_truncated() {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/hello/hello.wasm");
-        let whole = std::fs::read(path).expect("the example");
-        for length in (1..whole.len()).step_by(whole.len() / 60) {
-            let flaw = foreign(&whole[..length]).unwrap_or_else(|| flaw(&whole[..length], String::new()));
-            assert_eq!(flaw, InvalidModule::CutShort { bytes: length });
+        let module = std::fs::read(path).expect("the example");
+        for length in (1..module.len()).step_by(module.len() / 60) {
+            let invalid =
+                check_format(&module[..length]).unwrap_or_else(|| diagnose_failure(&module[..length], String::new()));
+            assert_eq!(invalid, InvalidModule::Truncated { bytes: length });
         }
     }
 
+    /// A core module that imports one function from `module`.
+    fn importing(module: &str) -> Vec<u8> {
+        let mut section = vec![1, module.len() as u8];
+        section.extend(module.as_bytes());
+        section.extend([1, b'f', 0, 0]);
+        core_module_with(&[(1, &[1, 0x60, 0, 0]), (2, &section)])
+    }
+
     #[test]
-    fn what_is_no_component_is_called_by_its_name_with_what_to_do() {
-        let import = |module: &str| {
-            let mut section = vec![1, module.len() as u8];
-            section.extend(module.as_bytes());
-            section.extend([1, b'f', 0, 0]);
-            core(&[(1, &[1, 0x60, 0, 0]), (2, &section)])
-        };
-        for (bytes, what, fix) in [
-            (import("wasi_snapshot_preview1"), "WASI 0.1 (preview 1)", "wasm32-wasip2"),
-            (import("__wbindgen_placeholder__"), "browsers (wasm-bindgen)", "wasm32-wasip2"),
-            (import("gojs"), "browsers (Go)", "tinygo"),
-            (import("env"), "a core module, not", "wasm-tools component new"),
+    fn an_error_names_the_format_of_a_file_that_is_not_a_component_and_a_fix() {
+        for (bytes, file_format, fix) in [
+            (importing("wasi_snapshot_preview1"), "WASI 0.1 (preview 1)", "wasm32-wasip2"),
+            (importing("__wbindgen_placeholder__"), "browsers (wasm-bindgen)", "wasm32-wasip2"),
+            (importing("gojs"), "browsers (Go)", "tinygo"),
+            (importing("env"), "a core module, not", "wasm-tools component new"),
             (b"<!DOCTYPE html><html>404".to_vec(), "a web page", "curl --fail"),
             (b"{\"message\": \"Not Found\"}".to_vec(), "JSON", "curl --fail"),
             (b"version https://git-lfs.github.com/spec/v1\noid".to_vec(), "Git LFS", "git lfs pull"),
@@ -288,19 +328,19 @@ pub(super) mod tests {
             (b"\xff\xfe\x00\x80".to_vec(), "not WebAssembly", ".wasm file"),
             (b"".to_vec(), "an empty file", "again"),
         ] {
-            let said = foreign(&bytes).expect(what).to_string();
-            let (cause, next) = said.split_once("; ").expect("a next step");
-            assert!(cause.contains(what) && next.contains(fix), "{said}");
+            let message = check_format(&bytes).expect(file_format).to_string();
+            let (cause, next) = message.split_once("; ").expect("a next step");
+            assert!(cause.contains(file_format) && next.contains(fix), "{message}");
         }
     }
 
     #[test]
-    fn imports_that_are_not_offered_are_told_from_those_that_are() {
-        assert!(is_offered("wasi:http/types@0.2.3") && is_offered("wasi:sockets/tcp@0.2.0"));
+    fn supported_and_unsupported_imports_are_distinguished() {
+        assert!(is_supported_import("wasi:http/types@0.2.3") && is_supported_import("wasi:sockets/tcp@0.2.0"));
         for other in ["wasi:http/types@0.3.0", "wasi:keyvalue/store@0.2.0", "my:own/thing", "wasi:http/types"] {
-            assert!(!is_offered(other), "{other}");
+            assert!(!is_supported_import(other), "{other}");
         }
-        let fix = |name: &str| fix_of_imports(&[name.to_owned()]);
+        let fix = |name: &str| import_hint(&[name.to_owned()]);
         assert!(fix("`wasi:http/handler@0.3.0`").contains("WASI 0.3"));
         assert!(fix("`my:own/thing`").contains("Orca provides WASI 0.2"));
     }

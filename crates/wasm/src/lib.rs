@@ -7,7 +7,7 @@
 //!
 //! - **Time.** A ticker increments the engine's epoch every 2 ms. A running instance then yields, or is stopped if its
 //!   deadline has passed. Host calls have the same deadline. Guest code runs on a dedicated [`runtime`], except that
-//!   the calling proxy thread runs the first time slice of a fast module ([`pace`]).
+//!   the calling proxy thread runs the first time slice of a fast module ([`fast_path`]).
 //! - **Memory.** All linear memory counts against the instance's limit and against the node's shared [`budget`].
 //! - **Access.** An instance can use only the capabilities in [`guest`], and [`outbound`] restricts its requests.
 //!
@@ -19,13 +19,13 @@ mod compile;
 mod config;
 mod engine;
 mod failure;
+mod fast_path;
 mod guest;
 mod inspect;
-mod keyed;
+mod keyed_lock;
 pub mod module_files;
 pub mod module_log;
 mod outbound;
-mod pace;
 mod replica;
 mod replicas;
 mod spare;
@@ -34,11 +34,11 @@ use std::io;
 use std::num::NonZero;
 
 pub use self::cache::module_digest;
-pub use self::compile::{ARGUMENT as COMPILER_ARGUMENT, CompileError, Compiler, work as compile_modules};
+pub use self::compile::{COMPILER_ARGUMENT, CompileError, Compiler, compile_modules};
 pub use self::engine::{Component, Engine, EngineError, LoadError};
 pub use self::failure::CallError;
 pub use self::inspect::{InvalidModule, not_a_component};
-pub use self::keyed::KeyedLock;
+pub use self::keyed_lock::KeyedLock;
 pub use self::replica::{Module, ReplicaConfig};
 pub use self::replicas::Replicas;
 

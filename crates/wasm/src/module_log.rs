@@ -23,7 +23,7 @@ use orca_model::time::Timestamp;
 use orca_wire::clock::wall as now;
 use tokio::sync::watch;
 
-pub use self::past::{LogTail, TAIL as PAST_LINES_MAX};
+pub use self::past::{LogTail, PAST_LINES_MAX};
 
 /// Bytes after which a file is full. A replica keeps at most two files.
 pub const FILE_BYTES_MAX: u64 = 8 << 20;
@@ -34,14 +34,14 @@ pub const LINE_BYTES_MAX: usize = 8 << 10;
 pub const BYTES_PER_SECOND_MAX: usize = 512 << 10;
 /// The first line of every file but a log's first. It is not a record, so [`Line::decode`] skips it.
 const CONTINUATION: &[u8] = b"continued\n";
-const ROTATED: &str =
+const ROTATION_NOTICE: &str =
     "orca: an unknown number of lines were lost before this one; only the end of a module's log is kept";
 /// Delay between attempts to open a file.
-const OPEN_PAUSE: Duration = Duration::from_secs(1);
+const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Lines that a follower reads per batch, so that it never holds a whole file.
 const BATCH_LINES: usize = 256;
 
-/// Where a line came from.
+/// The origin of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
     Stdout,
@@ -60,9 +60,9 @@ pub struct Line {
 /// Selects log lines. The default selects all.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Query {
-    /// Only lines from then on.
+    /// Selects the lines written at or after this time.
     pub since: Option<Timestamp>,
-    /// Only this many, the newest.
+    /// Selects at most this many of the newest lines.
     pub tail: Option<usize>,
 }
 
@@ -71,7 +71,7 @@ pub struct Query {
 pub struct Logs {
     directory: Arc<Path>,
     open: Arc<Mutex<BTreeMap<ReplicaId, Weak<Log>>>>,
-    faults: WriteErrors,
+    write_errors: WriteErrors,
 }
 
 /// The current write errors, by log file.
@@ -82,28 +82,30 @@ type WriteErrors = Arc<Mutex<BTreeMap<PathBuf, String>>>;
 pub struct Writer(Arc<Log>);
 
 impl Logs {
-    /// Lines that cannot be written are dropped and the loss is reported: a module keeps serving without a log.
+    /// Opens the log directory. Lines that cannot be written are dropped and the loss is reported: a module keeps
+    /// serving without a log.
     pub fn open(directory: impl Into<PathBuf>) -> Logs {
-        Logs { directory: directory.into().into(), open: Arc::default(), faults: Arc::default() }
+        Logs { directory: directory.into().into(), open: Arc::default(), write_errors: Arc::default() }
     }
 
+    /// Opens the log of a replica for appending. All writers of one replica share the file.
     pub fn writer(&self, replica: ReplicaId) -> Writer {
         let mut open = lock(&self.open);
         if let Some(log) = open.get(&replica).and_then(Weak::upgrade) {
             return Writer(log);
         }
         open.retain(|_, log| log.strong_count() > 0);
-        let log = Arc::new(Log::open(self.paths(replica), Arc::clone(&self.faults)));
+        let log = Arc::new(Log::open(self.paths(replica), Arc::clone(&self.write_errors)));
         open.insert(replica, Arc::downgrade(&log));
         Writer(log)
     }
 
     /// The current write error of one log, with the number of other failing logs.
     pub fn fault(&self) -> Option<String> {
-        let faults = lock(&self.faults);
-        let (log, error) = faults.iter().next()?;
+        let write_errors = lock(&self.write_errors);
+        let (log, error) = write_errors.iter().next()?;
         let log = log.display();
-        Some(match faults.len() {
+        Some(match write_errors.len() {
             1 => format!("the log {log}: {error}"),
             count => format!("the log {log}, and {} others: {error}", count - 1),
         })
@@ -111,9 +113,9 @@ impl Logs {
 
     /// The existing lines, oldest first.
     pub fn read(&self, replica: ReplicaId, query: Query) -> io::Result<Vec<Line>> {
-        match self.writing(replica) {
+        match self.find_open(replica) {
             Some(log) => log.snapshot()?.lines(query),
-            None => Snapshot::of(&self.paths_anywhere(replica)?)?.lines(query),
+            None => Snapshot::open(&self.find_paths(replica)?)?.lines(query),
         }
     }
 
@@ -123,34 +125,41 @@ impl Logs {
         replica: ReplicaId,
         query: Query,
     ) -> io::Result<impl Stream<Item = io::Result<Line>> + Send + use<>> {
-        let follower = match self.writing(replica) {
+        let follower = match self.find_open(replica) {
             Some(log) => {
-                let ends = log.end.subscribe();
+                let end_updates = log.end.subscribe();
                 let mut snapshot = log.snapshot()?;
                 let lines = snapshot.lines(query)?.into();
                 let current = match (snapshot.current.take(), snapshot.previous.take()) {
                     (Some((file, _)), _) => file,
                     // The file was already renamed: see `rotate_when_full`.
                     (None, Some(file)) => file,
-                    (None, None) => log.paths.open_written()?,
+                    (None, None) => log.paths.open_active()?,
                 };
-                let tail =
-                    Tail { log: Arc::downgrade(&log), paths: log.paths.clone(), current, read_to: snapshot.end, ends };
-                Follower { lines, tail: Some(tail) }
+
+                let cursor = FileCursor {
+                    log: Arc::downgrade(&log),
+                    paths: log.paths.clone(),
+                    current,
+                    read_to: snapshot.end,
+                    end_updates,
+                };
+                Follower { lines, cursor: Some(cursor) }
             }
             // A log without a writer gets no new lines.
-            None => Follower { lines: self.read(replica, query)?.into(), tail: None },
+            None => Follower { lines: self.read(replica, query)?.into(), cursor: None },
         };
+
         Ok(futures_util::stream::unfold(follower, |mut follower| async move {
             let line = follower.next().await.transpose()?;
             if line.is_err() {
-                follower.tail = None;
+                follower.cursor = None;
             }
             Some((line, follower))
         }))
     }
 
-    fn writing(&self, replica: ReplicaId) -> Option<Arc<Log>> {
+    fn find_open(&self, replica: ReplicaId) -> Option<Arc<Log>> {
         lock(&self.open).get(&replica).and_then(Weak::upgrade)
     }
 
@@ -166,18 +175,18 @@ impl Writer {
     /// Appends one line. Never fails: a module must not stop serving because a disk is full. Lines that cannot be
     /// written are counted like rate-limited ones.
     pub fn line(&self, source: Source, text: &str) {
-        self.0.line(source, text.as_bytes(), Instant::now(), now());
+        self.0.write_line(source, text.as_bytes(), Instant::now(), now());
     }
 
     /// Like [`line`](Writer::line), for arbitrary bytes that a module printed.
     pub fn bytes(&self, source: Source, text: &[u8]) {
-        self.0.line(source, text, Instant::now(), now());
+        self.0.write_line(source, text, Instant::now(), now());
     }
 
     /// Extends the current rate limit window by a day, so that all lines of a test count against one second.
     #[cfg(test)]
     pub(crate) fn freeze_rate_window(&self) {
-        lock(&self.0.inner).allowance.since = Some(Instant::now() + Duration::from_secs(24 * 60 * 60));
+        lock(&self.0.state).rate_limit.window_start = Some(Instant::now() + Duration::from_secs(24 * 60 * 60));
     }
 }
 
@@ -189,7 +198,7 @@ struct Paths {
 
 impl Paths {
     /// Opens the file being written, which has the previous file's name after an incomplete rotation.
-    fn open_written(&self) -> io::Result<File> {
+    fn open_active(&self) -> io::Result<File> {
         match File::open(&self.current) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => File::open(&self.previous),
             opened => opened,
@@ -199,7 +208,7 @@ impl Paths {
 
 /// The end position of a log: the number of files started, then the bytes in the last one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct End {
+struct Position {
     file: u64,
     bytes: u64,
 }
@@ -207,19 +216,19 @@ struct End {
 #[derive(Debug)]
 struct Log {
     paths: Paths,
-    inner: Mutex<Inner>,
-    end: watch::Sender<End>,
-    faults: WriteErrors,
+    state: Mutex<LogState>,
+    end: watch::Sender<Position>,
+    write_errors: WriteErrors,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct LogState {
     /// `None` until the file can be opened.
     file: Option<File>,
     /// The time of the next attempt to open the file, so that it is not retried for every line.
-    again: Option<Instant>,
-    end: End,
-    allowance: RateLimit,
+    next_open_at: Option<Instant>,
+    end: Position,
+    rate_limit: RateLimit,
     /// Whether the file is due for rotation. Lines that would still fit are not written to it either, to preserve the
     /// order.
     is_full: bool,
@@ -228,122 +237,137 @@ struct Inner {
 }
 
 impl Log {
-    fn open(paths: Paths, faults: WriteErrors) -> Log {
-        let end = End::default();
-        let inner =
-            Inner { file: None, again: None, end, allowance: RateLimit::default(), is_full: false, is_failing: false };
-        let log = Log { paths, inner: Mutex::new(inner), end: watch::Sender::new(end), faults };
-        let mut inner = lock(&log.inner);
-        let opened = log.open_file(&mut inner, Instant::now());
-        log.note(&mut inner, &opened);
-        drop(inner);
+    fn open(paths: Paths, write_errors: WriteErrors) -> Log {
+        let end = Position::default();
+        let state = LogState {
+            file: None,
+            next_open_at: None,
+            end,
+            rate_limit: RateLimit::default(),
+            is_full: false,
+            is_failing: false,
+        };
+
+        let log = Log { paths, state: Mutex::new(state), end: watch::Sender::new(end), write_errors };
+        let mut state = lock(&log.state);
+        let opened = log.open_file(&mut state, Instant::now());
+        log.record_write_result(&mut state, &opened);
+        drop(state);
         log
     }
 
     /// Opens the file if it is not open yet.
-    fn open_file(&self, inner: &mut Inner, now: Instant) -> io::Result<()> {
-        if inner.file.is_some() {
+    fn open_file(&self, state: &mut LogState, now: Instant) -> io::Result<()> {
+        if state.file.is_some() {
             return Ok(());
         }
-        if inner.again.is_some_and(|again| now < again) {
+
+        if state.next_open_at.is_some_and(|next_open_at| now < next_open_at) {
             return Err(io::Error::other("a recent attempt to open the file failed"));
         }
-        inner.again = Some(now + OPEN_PAUSE);
+
+        state.next_open_at = Some(now + OPEN_RETRY_DELAY);
         if let Some(directory) = self.paths.current.parent() {
             DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         }
+
         let file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&self.paths.current)?;
-        let bytes = whole_lines(&file)?;
+        let bytes = complete_lines_length(&file)?;
         file.set_len(bytes)?;
-        inner.file = Some(file);
-        inner.end.bytes = bytes;
-        self.end.send_replace(inner.end);
+        state.file = Some(file);
+        state.end.bytes = bytes;
+        self.end.send_replace(state.end);
         Ok(())
     }
 
     /// Records whether the log is writable, and logs any change.
-    fn note(&self, inner: &mut Inner, written: &io::Result<()>) {
+    fn record_write_result(&self, state: &mut LogState, written: &io::Result<()>) {
         let log = self.paths.current.display();
         match written {
-            Ok(()) if std::mem::take(&mut inner.is_failing) => {
-                lock(&self.faults).remove(&self.paths.current);
+            Ok(()) if std::mem::take(&mut state.is_failing) => {
+                lock(&self.write_errors).remove(&self.paths.current);
                 tracing::info!(%log, "the log file is writable again");
             }
-            Err(error) if !std::mem::replace(&mut inner.is_failing, true) => {
-                lock(&self.faults).insert(self.paths.current.clone(), error.to_string());
+            Err(error) if !std::mem::replace(&mut state.is_failing, true) => {
+                lock(&self.write_errors).insert(self.paths.current.clone(), error.to_string());
                 tracing::warn!(%log, %error, "cannot write the log file; lines are dropped and counted until it is writable");
             }
             Ok(()) | Err(_) => {}
         }
     }
 
-    fn line(&self, source: Source, text: &[u8], now: Instant, at: Timestamp) {
+    fn write_line(&self, source: Source, text: &[u8], now: Instant, at: Timestamp) {
         let record = Record { at, source, text }.encode();
-        let mut inner = lock(&self.inner);
-        match inner.allowance.take(record.len(), now) {
-            Verdict::Write { dropped: None } => {}
-            Verdict::Write { dropped: Some(dropped) } => {
+        let mut state = lock(&self.state);
+        match state.rate_limit.take(record.len(), now) {
+            RateDecision::Write { dropped: None } => {}
+            RateDecision::Write { dropped: Some(dropped) } => {
                 let notice = dropped.to_string();
                 let notice = Record { at, source: Source::Orca, text: notice.as_bytes() }.encode();
-                if !self.append(&mut inner, &notice) {
-                    inner.allowance.dropped = Some(dropped);
+                if !self.append(&mut state, &notice) {
+                    state.rate_limit.dropped = Some(dropped);
                 }
             }
-            Verdict::Drop => return,
+            RateDecision::Drop => return,
         }
-        if !self.append(&mut inner, &record) {
-            inner.allowance.refuse(record.len());
+
+        if !self.append(&mut state, &record) {
+            state.rate_limit.count_dropped(record.len());
         }
     }
 
     /// Returns whether the record was written.
-    fn append(&self, inner: &mut Inner, record: &[u8]) -> bool {
-        let ready = self.open_file(inner, Instant::now()).and_then(|()| self.rotate_when_full(inner, record.len()));
-        let written = ready.and_then(|()| match &mut inner.file {
+    fn append(&self, state: &mut LogState, record: &[u8]) -> bool {
+        let ready = self.open_file(state, Instant::now()).and_then(|()| self.rotate_when_full(state, record.len()));
+        let written = ready.and_then(|()| match &mut state.file {
             Some(file) => file.write_all(record),
             None => Err(io::ErrorKind::NotFound.into()),
         });
-        match (&written, &inner.file) {
-            (Ok(()), _) => inner.end.bytes += record.len() as u64,
+        match (&written, &state.file) {
+            (Ok(()), _) => state.end.bytes += record.len() as u64,
             // Removes a partial line, so that it does not prefix the next one. If this fails, it is dropped when the
             // file is reopened.
-            (Err(_), Some(file)) => drop(file.set_len(inner.end.bytes)),
+            (Err(_), Some(file)) => drop(file.set_len(state.end.bytes)),
             (Err(_), None) => {}
         }
-        self.note(inner, &written);
-        self.end.send_replace(inner.end);
+
+        self.record_write_result(state, &written);
+        self.end.send_replace(state.end);
         written.is_ok()
     }
 
-    fn rotate_when_full(&self, inner: &mut Inner, more: usize) -> io::Result<()> {
-        inner.is_full |= inner.end.bytes + more as u64 > FILE_BYTES_MAX;
-        if !inner.is_full {
+    fn rotate_when_full(&self, state: &mut LogState, record_bytes: usize) -> io::Result<()> {
+        state.is_full |= state.end.bytes + record_bytes as u64 > FILE_BYTES_MAX;
+        if !state.is_full {
             return Ok(());
         }
+
         match fs::rename(&self.paths.current, &self.paths.previous) {
             // Already renamed by an earlier attempt that could not open the next file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => renamed?,
         }
+
         let mut next = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&self.paths.current)?;
         if let Err(error) = next.write_all(CONTINUATION) {
-            // Otherwise the next try would rename this file over the full one.
+            // Otherwise the next attempt would rename this file over the full one.
             fs::remove_file(&self.paths.current)?;
             return Err(error);
         }
-        inner.file = Some(next);
-        inner.end = End { file: inner.end.file + 1, bytes: CONTINUATION.len() as u64 };
-        inner.is_full = false;
+
+        state.file = Some(next);
+        state.end = Position { file: state.end.file + 1, bytes: CONTINUATION.len() as u64 };
+        state.is_full = false;
         Ok(())
     }
 
     /// A consistent snapshot of both files and their lengths: each line is in exactly one.
     fn snapshot(&self) -> io::Result<Snapshot> {
-        let inner = lock(&self.inner);
-        let mut snapshot = Snapshot::of(&self.paths)?;
-        snapshot.end = inner.end;
+        let state = lock(&self.state);
+        let mut snapshot = Snapshot::open(&self.paths)?;
+        snapshot.end = state.end;
         if let Some((_, bytes)) = &mut snapshot.current {
-            *bytes = inner.end.bytes;
+            *bytes = state.end.bytes;
         }
         Ok(snapshot)
     }
@@ -351,15 +375,15 @@ impl Log {
 
 impl Drop for Log {
     fn drop(&mut self) {
-        lock(&self.faults).remove(&self.paths.current);
-        let inner = self.inner.get_mut().unwrap_or_else(PoisonError::into_inner);
-        if let Some(dropped) = inner.allowance.dropped.take() {
+        lock(&self.write_errors).remove(&self.paths.current);
+        let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
+        if let Some(dropped) = state.rate_limit.dropped.take() {
             let notice = dropped.to_string();
             let notice = Record { at: now(), source: Source::Orca, text: notice.as_bytes() }.encode();
-            // The final notice. If this write also fails, there is no way to report it.
-            if inner.file.as_mut().is_some_and(|file| file.write_all(&notice).is_ok()) {
-                inner.end.bytes += notice.len() as u64;
-                self.end.send_replace(inner.end);
+            // This is the final notice. If this write also fails, there is no way to report it.
+            if state.file.as_mut().is_some_and(|file| file.write_all(&notice).is_ok()) {
+                state.end.bytes += notice.len() as u64;
+                self.end.send_replace(state.end);
             }
         }
     }
@@ -369,7 +393,7 @@ impl Drop for Log {
 #[derive(Debug, Default)]
 struct RateLimit {
     /// The start of the current one-second window.
-    since: Option<Instant>,
+    window_start: Option<Instant>,
     used: usize,
     dropped: Option<Dropped>,
 }
@@ -380,7 +404,7 @@ struct Dropped {
     bytes: usize,
 }
 
-enum Verdict {
+enum RateDecision {
     /// Write the line, preceded by the number of dropped lines.
     Write {
         dropped: Option<Dropped>,
@@ -389,20 +413,25 @@ enum Verdict {
 }
 
 impl RateLimit {
-    fn take(&mut self, bytes: usize, now: Instant) -> Verdict {
-        if self.since.is_none_or(|since| now.saturating_duration_since(since) >= Duration::from_secs(1)) {
-            self.since = Some(now);
+    fn take(&mut self, bytes: usize, now: Instant) -> RateDecision {
+        if self
+            .window_start
+            .is_none_or(|window_start| now.saturating_duration_since(window_start) >= Duration::from_secs(1))
+        {
+            self.window_start = Some(now);
             self.used = 0;
         }
+
         if self.used + bytes > BYTES_PER_SECOND_MAX {
-            self.refuse(bytes);
-            return Verdict::Drop;
+            self.count_dropped(bytes);
+            return RateDecision::Drop;
         }
+
         self.used += bytes;
-        Verdict::Write { dropped: self.dropped.take() }
+        RateDecision::Write { dropped: self.dropped.take() }
     }
 
-    fn refuse(&mut self, bytes: usize) {
+    fn count_dropped(&mut self, bytes: usize) {
         let dropped = self.dropped.get_or_insert_default();
         dropped.lines += 1;
         dropped.bytes += bytes;
@@ -412,10 +441,10 @@ impl RateLimit {
 impl fmt::Display for Dropped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Dropped { lines, bytes } = self;
-        let most = BYTES_PER_SECOND_MAX >> 10;
+        let kib_max = BYTES_PER_SECOND_MAX >> 10;
         write!(
             f,
-            "{lines} lines ({bytes} bytes) were dropped: output exceeded {most} KiB per second, or the disk failed"
+            "{lines} lines ({bytes} bytes) were dropped: output exceeded {kib_max} KiB per second, or the disk failed"
         )
     }
 }
@@ -434,13 +463,14 @@ impl Record<'_> {
 
     fn encode_up_to(&self, bytes_max: usize) -> Vec<u8> {
         let Record { at, source, text } = self;
-        let kept = &text[..text.len().min(bytes_max)];
+        let retained = &text[..text.len().min(bytes_max)];
         // Invalid UTF-8 becomes U+FFFD, and embedded line breaks become spaces.
         let mut line =
-            format!("{} {} {}", at.0, source.word(), String::from_utf8_lossy(kept).replace(['\n', '\r'], " "));
-        if kept.len() < text.len() {
-            line.push_str(&format!(" … ({} bytes more)", text.len() - kept.len()));
+            format!("{} {} {}", at.0, source.tag(), String::from_utf8_lossy(retained).replace(['\n', '\r'], " "));
+        if retained.len() < text.len() {
+            line.push_str(&format!(" … ({} bytes more)", text.len() - retained.len()));
         }
+
         line.push('\n');
         line.into_bytes()
     }
@@ -451,14 +481,14 @@ impl Line {
     fn decode(record: &[u8]) -> Option<Line> {
         let record = std::str::from_utf8(record).ok()?.strip_suffix('\n')?;
         let (at, rest) = record.split_once(' ')?;
-        let (word, text) = rest.split_once(' ')?;
+        let (tag, text) = rest.split_once(' ')?;
         let at = Timestamp(at.parse().ok()?);
-        Some(Line { at, source: Source::of_word(word)?, text: text.to_owned() })
+        Some(Line { at, source: Source::from_tag(tag)?, text: text.to_owned() })
     }
 }
 
 impl Source {
-    fn word(self) -> &'static str {
+    fn tag(self) -> &'static str {
         match self {
             Source::Stdout => "out",
             Source::Stderr => "err",
@@ -466,8 +496,8 @@ impl Source {
         }
     }
 
-    fn of_word(word: &str) -> Option<Source> {
-        [Source::Stdout, Source::Stderr, Source::Orca].into_iter().find(|source| source.word() == word)
+    fn from_tag(tag: &str) -> Option<Source> {
+        [Source::Stdout, Source::Stderr, Source::Orca].into_iter().find(|source| source.tag() == tag)
     }
 }
 
@@ -476,21 +506,24 @@ struct Snapshot {
     previous: Option<File>,
     /// The file and its length in the snapshot.
     current: Option<(File, u64)>,
-    end: End,
+    end: Position,
 }
 
 impl Snapshot {
-    fn of(paths: &Paths) -> io::Result<Snapshot> {
-        let previous = existing(&paths.previous)?;
-        let current = existing(&paths.current)?.map(|file| (file, u64::MAX));
-        Ok(Snapshot { previous, current, end: End::default() })
+    fn open(paths: &Paths) -> io::Result<Snapshot> {
+        let previous = open_if_exists(&paths.previous)?;
+        let current = open_if_exists(&paths.current)?.map(|file| (file, u64::MAX));
+        Ok(Snapshot { previous, current, end: Position::default() })
     }
 
     fn lines(&self, query: Query) -> io::Result<Vec<Line>> {
-        let wanted = query.tail.unwrap_or(usize::MAX);
+        let lines_max = query.tail.unwrap_or(usize::MAX);
         let files = self.previous.iter().map(|file| (file, u64::MAX));
         let files = files.chain(self.current.iter().map(|(file, bytes)| (file, *bytes)));
-        let (mut lines, mut is_first, mut is_rotated) = (VecDeque::new(), true, false);
+        let mut lines = VecDeque::new();
+        let mut is_first = true;
+        let mut is_rotated = false;
+
         for (mut file, bytes) in files {
             file.rewind()?;
             let mut file = BufReader::new(file.take(bytes));
@@ -499,35 +532,40 @@ impl Snapshot {
                 is_rotated |= std::mem::take(&mut is_first) && record == CONTINUATION;
                 if let Some(line) = Line::decode(&record) {
                     if std::mem::take(&mut is_rotated) && query.since.is_none_or(|since| line.at > since) {
-                        // Dated before the line, so that a reader that resumes there does not get it again.
+                        // The notice is dated before the line, so that a reader that resumes there does not get it
+                        // again.
                         let at = line.at - Duration::from_millis(1);
-                        lines.push_back(Line { at, source: Source::Orca, text: ROTATED.to_owned() });
+                        lines.push_back(Line { at, source: Source::Orca, text: ROTATION_NOTICE.to_owned() });
                     }
                     if query.since.is_none_or(|since| line.at >= since) {
                         lines.push_back(line);
                     }
-                    while lines.len() > wanted {
+                    while lines.len() > lines_max {
                         lines.pop_front();
                     }
                 }
+
                 record.clear();
             }
         }
+
         Ok(lines.into())
     }
 }
 
+/// Yields the lines of a log, and waits for new ones while it has a cursor.
 struct Follower {
     lines: VecDeque<Line>,
-    tail: Option<Tail>,
+    cursor: Option<FileCursor>,
 }
 
-struct Tail {
+/// The read position of a follower in a log that is still being written.
+struct FileCursor {
     log: Weak<Log>,
     paths: Paths,
     current: File,
-    read_to: End,
-    ends: watch::Receiver<End>,
+    read_to: Position,
+    end_updates: watch::Receiver<Position>,
 }
 
 impl Follower {
@@ -536,29 +574,30 @@ impl Follower {
             if let Some(line) = self.lines.pop_front() {
                 return Ok(Some(line));
             }
-            let Some(tail) = &mut self.tail else { return Ok(None) };
-            let end = *tail.ends.borrow_and_update();
-            if end == tail.read_to {
+            let Some(cursor) = &mut self.cursor else { return Ok(None) };
+            let end = *cursor.end_updates.borrow_and_update();
+            if end == cursor.read_to {
                 // An error means that the last writer was dropped and no new lines arrived.
-                if tail.ends.changed().await.is_err() {
-                    self.tail = None;
+                if cursor.end_updates.changed().await.is_err() {
+                    self.cursor = None;
                 }
                 continue;
             }
-            tail.advance(end, &mut self.lines)?;
+            cursor.advance(end, &mut self.lines)?;
         }
     }
 }
 
-impl Tail {
+impl FileCursor {
     /// Reads the next batch of lines. They were just written and are usually in memory, so no separate thread is
     /// needed.
-    fn advance(&mut self, end: End, lines: &mut VecDeque<Line>) -> io::Result<()> {
+    fn advance(&mut self, end: Position, lines: &mut VecDeque<Line>) -> io::Result<()> {
         let same_file = end.file == self.read_to.file;
         self.current.seek(SeekFrom::Start(self.read_to.bytes))?;
-        let most = if same_file { end.bytes - self.read_to.bytes } else { u64::MAX };
-        let mut reader = BufReader::new((&self.current).take(most));
+        let bytes_max = if same_file { end.bytes - self.read_to.bytes } else { u64::MAX };
+        let mut reader = BufReader::new((&self.current).take(bytes_max));
         let mut record = Vec::new();
+
         while lines.len() < BATCH_LINES {
             record.clear();
             let bytes = reader.read_until(b'\n', &mut record)?;
@@ -568,12 +607,14 @@ impl Tail {
             self.read_to.bytes += bytes as u64;
             lines.extend(Line::decode(&record));
         }
+
         if lines.is_empty() && same_file {
             // Only invalid lines remain; skip them.
             self.read_to = end;
         } else if lines.is_empty() {
             self.next_file(lines)?;
         }
+
         Ok(())
     }
 
@@ -581,21 +622,23 @@ impl Tail {
         // The lock prevents a rename between reading the file's number and opening it. A dropped log is no longer
         // rotated.
         let log = self.log.upgrade();
-        let _held = log.as_ref().map(|log| lock(&log.inner));
-        let end = *self.ends.borrow_and_update();
-        self.current = self.paths.open_written()?;
+        let _guard = log.as_ref().map(|log| lock(&log.state));
+        let end = *self.end_updates.borrow_and_update();
+        self.current = self.paths.open_active()?;
         if end.file > self.read_to.file + 1 {
             let text = "some lines were skipped because they were written faster than they could be read".to_owned();
             lines.push_back(Line { at: now(), source: Source::Orca, text });
         }
-        self.read_to = End { file: end.file, bytes: 0 };
+
+        self.read_to = Position { file: end.file, bytes: 0 };
         Ok(())
     }
 }
 
 /// The number of bytes in a file that form complete lines.
-fn whole_lines(mut file: &File) -> io::Result<u64> {
+fn complete_lines_length(mut file: &File) -> io::Result<u64> {
     const BLOCK: u64 = 4096;
+
     let mut end = file.metadata()?.len();
     while end > 0 {
         let start = end.saturating_sub(BLOCK);
@@ -607,10 +650,11 @@ fn whole_lines(mut file: &File) -> io::Result<u64> {
         }
         end = start;
     }
+
     Ok(0)
 }
 
-fn existing(path: &Path) -> io::Result<Option<File>> {
+fn open_if_exists(path: &Path) -> io::Result<Option<File>> {
     match File::open(path) {
         Ok(file) => Ok(Some(file)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -644,7 +688,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_is_read_back_with_its_source() {
+    fn printed_lines_are_read_back_with_their_source() {
         let (_directory, logs) = logs();
         let writer = logs.writer(REPLICA);
         writer.line(Source::Stdout, "one");
@@ -655,7 +699,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_a_crash_cut_short_is_dropped_and_the_rest_kept() {
+    fn a_line_truncated_by_a_crash_is_dropped_and_the_others_are_kept() {
         let (_directory, logs) = logs();
         logs.writer(REPLICA).line(Source::Stdout, "whole");
         let path = logs.paths(REPLICA).current;
@@ -666,12 +710,18 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_gets_the_newest_lines_or_those_since() {
+    fn a_query_selects_the_newest_lines_or_those_after_a_time() {
         let (_directory, logs) = logs();
         let writer = logs.writer(REPLICA);
         for second in 1..=5 {
-            writer.0.line(Source::Stdout, format!("at {second}").as_bytes(), Instant::now(), Timestamp(second * 1000));
+            writer.0.write_line(
+                Source::Stdout,
+                format!("at {second}").as_bytes(),
+                Instant::now(),
+                Timestamp(second * 1000),
+            );
         }
+
         let tail = Query { tail: Some(2), ..Query::default() };
         assert_eq!(texts(&logs.read(REPLICA, tail).unwrap()), ["at 4", "at 5"]);
         let since = Query { since: Some(Timestamp(3000)), ..Query::default() };
@@ -679,26 +729,28 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_is_cut_and_counted_and_the_next_second_is_heard() {
+    fn lines_over_the_rate_limit_are_dropped_and_counted_until_the_next_second() {
         let (_directory, logs) = logs();
         let writer = logs.writer(REPLICA);
         let start = Instant::now();
         let text = vec![b'x'; 1000];
         for _ in 0..2_000 {
-            writer.0.line(Source::Stdout, &text, start, Timestamp(1_000));
+            writer.0.write_line(Source::Stdout, &text, start, Timestamp(1_000));
         }
-        writer.0.line(Source::Stdout, b"calm", start + Duration::from_secs(1), Timestamp(2_000));
+
+        writer.0.write_line(Source::Stdout, b"calm", start + Duration::from_secs(1), Timestamp(2_000));
         let lines = logs.read(REPLICA, Query::default()).unwrap();
-        let kept = lines.iter().filter(|line| line.text.starts_with("xxx")).count();
-        assert!((1..=BYTES_PER_SECOND_MAX / 1000).contains(&kept), "{kept} lines were kept");
-        let [.., notice, calm] = lines.as_slice() else { panic!("two lines at least") };
-        assert_eq!(calm.text, "calm");
+        let written_count = lines.iter().filter(|line| line.text.starts_with("xxx")).count();
+        assert!((1..=BYTES_PER_SECOND_MAX / 1000).contains(&written_count), "{written_count} lines were kept");
+
+        let [.., notice, next_line] = lines.as_slice() else { panic!("two lines at least") };
+        assert_eq!(next_line.text, "calm");
         assert_eq!(notice.source, Source::Orca);
-        assert!(notice.text.starts_with(&format!("{} lines", 2_000 - kept)), "{}", notice.text);
+        assert!(notice.text.starts_with(&format!("{} lines", 2_000 - written_count)), "{}", notice.text);
     }
 
     #[test]
-    fn a_long_line_is_cut_and_says_so() {
+    fn a_long_line_is_truncated_with_a_note() {
         let (_directory, logs) = logs();
         logs.writer(REPLICA).bytes(Source::Stdout, &vec![b'x'; LINE_BYTES_MAX + 5]);
         let lines = logs.read(REPLICA, Query::default()).unwrap();
@@ -710,7 +762,7 @@ mod tests {
         let text = vec![b'x'; LINE_BYTES_MAX];
         for _ in 0..files * FILE_BYTES_MAX / LINE_BYTES_MAX as u64 {
             *clock += Duration::from_secs(1);
-            writer.0.line(Source::Stdout, &text, *clock, Timestamp(1));
+            writer.0.write_line(Source::Stdout, &text, *clock, Timestamp(1));
         }
     }
 
@@ -727,21 +779,26 @@ mod tests {
         assert!(sizes.iter().all(|size| *size <= FILE_BYTES_MAX), "{sizes:?}");
     }
 
+    fn starts_with_notice(logs: &Logs, query: Query) -> bool {
+        logs.read(REPLICA, query).unwrap()[0].text == ROTATION_NOTICE
+    }
+
     #[test]
     fn a_log_whose_first_file_was_deleted_starts_with_a_notice() {
         let (_directory, logs) = logs();
-        let (writer, mut clock) = (logs.writer(REPLICA), Instant::now());
-        let has_notice = |query| logs.read(REPLICA, query).unwrap()[0].text == ROTATED;
+        let writer = logs.writer(REPLICA);
+        let mut clock = Instant::now();
+
         fill(&writer, 1, &mut clock);
-        assert!(!has_notice(Query::default()));
+        assert!(!starts_with_notice(&logs, Query::default()));
         fill(&writer, 1, &mut clock);
-        assert!(has_notice(Query::default()));
-        assert!(!has_notice(Query { tail: Some(3), since: None }));
-        assert!(!has_notice(Query { tail: None, since: Some(Timestamp(1)) }));
+        assert!(starts_with_notice(&logs, Query::default()));
+        assert!(!starts_with_notice(&logs, Query { tail: Some(3), since: None }));
+        assert!(!starts_with_notice(&logs, Query { tail: None, since: Some(Timestamp(1)) }));
     }
 
     #[tokio::test]
-    async fn a_follower_sees_every_line_over_a_rotation_and_then_the_end() {
+    async fn a_follower_receives_every_line_across_a_rotation_until_the_log_closes() {
         let (_directory, logs) = logs();
         let writer = logs.writer(REPLICA);
         writer.line(Source::Stdout, "before");
@@ -754,7 +811,7 @@ mod tests {
             let text = vec![b'x'; LINE_BYTES_MAX];
             for _ in 0..FILE_BYTES_MAX / LINE_BYTES_MAX as u64 / 2 {
                 clock += Duration::from_secs(1);
-                writer.0.line(Source::Stdout, &text, clock, Timestamp(1));
+                writer.0.write_line(Source::Stdout, &text, clock, Timestamp(1));
                 count += 1;
             }
             for _ in 0..FILE_BYTES_MAX / LINE_BYTES_MAX as u64 / 2 {
@@ -763,15 +820,16 @@ mod tests {
             }
         }
         assert_eq!(count, 0);
+
         clock += Duration::from_secs(1);
-        writer.0.line(Source::Stdout, b"last", clock, Timestamp(2));
+        writer.0.write_line(Source::Stdout, b"last", clock, Timestamp(2));
         drop(writer);
         assert_eq!(follower.next().await.unwrap().unwrap().text, "last");
         assert!(follower.next().await.is_none());
     }
 
     #[tokio::test]
-    async fn a_follower_that_is_far_behind_is_told_that_lines_are_missing() {
+    async fn a_follower_that_is_far_behind_receives_a_notice_of_skipped_lines() {
         let (_directory, logs) = logs();
         let writer = logs.writer(REPLICA);
         let follower = logs.follow(REPLICA, Query::default()).unwrap();
@@ -802,47 +860,55 @@ mod tests {
         fn exit(&self, _: &tracing::span::Id) {}
     }
 
+    /// Writes a line of 8,000 bytes, a second after the previous one.
+    fn write_padded(writer: &Writer, clock: &mut Instant, text: &str) {
+        *clock += Duration::from_secs(1);
+        writer.0.write_line(Source::Stdout, format!("{text:8000}").as_bytes(), *clock, Timestamp(2));
+    }
+
     #[tokio::test]
-    async fn a_rotation_that_came_half_way_is_ended_by_the_next_line_that_can_be_written() {
+    async fn an_interrupted_rotation_is_completed_by_the_next_successful_write() {
         let (directory, logs) = logs();
         let writer = logs.writer(REPLICA);
         let mut clock = Instant::now();
-        let mut line = |text: &str| {
-            clock += Duration::from_secs(1);
-            writer.0.line(Source::Stdout, format!("{text:8000}").as_bytes(), clock, Timestamp(2));
-        };
+
         let mut count = 0;
-        while lock(&writer.0.inner).end.bytes + 8_020 <= FILE_BYTES_MAX {
-            line("full");
+        while lock(&writer.0.state).end.bytes + 8_020 <= FILE_BYTES_MAX {
+            write_padded(&writer, &mut clock, "full");
             count += 1;
         }
+
         let Paths { current, previous } = logs.paths(REPLICA);
-        let (there, away) = (directory.path().join("logs"), directory.path().join("away"));
+        let log_directory = directory.path().join("logs");
+        let moved_directory = directory.path().join("away");
         let warnings = Arc::default();
         tracing::subscriber::with_default(Warnings(Arc::clone(&warnings)), || {
             // The critical case: the file is renamed, and the next one cannot be opened.
             fs::rename(&current, &previous).unwrap();
-            fs::rename(&there, &away).unwrap();
-            (0..3).for_each(|_| line("lost"));
-            fs::rename(&away, &there).unwrap();
+            fs::rename(&log_directory, &moved_directory).unwrap();
+            (0..3).for_each(|_| write_padded(&writer, &mut clock, "lost"));
+            fs::rename(&moved_directory, &log_directory).unwrap();
         });
         assert_eq!(warnings.load(Ordering::Relaxed), 1);
+
         // A follower that starts now misses nothing and keeps following.
         let tail = Query { tail: Some(1), ..Query::default() };
         let mut follower = Box::pin(logs.follow(REPLICA, tail).unwrap());
         assert!(follower.next().await.unwrap().unwrap().text.starts_with("full"));
-        line("kept");
+
+        write_padded(&writer, &mut clock, "kept");
         let next =
             tokio::time::timeout(Duration::from_secs(10), follower.next()).await.expect("nothing more is written");
-        let told = next.unwrap().unwrap().text;
-        assert!(told.starts_with("3 lines"), "{told}");
+        let notice = next.unwrap().unwrap().text;
+        assert!(notice.starts_with("3 lines"), "{notice}");
         assert!(follower.next().await.unwrap().unwrap().text.starts_with("kept"));
+
         let lines = logs.read(REPLICA, Query::default()).unwrap();
         assert_eq!(lines.len(), count + 2);
     }
 
     #[tokio::test]
-    async fn a_log_that_nobody_writes_ends_when_it_is_read() {
+    async fn following_a_log_without_a_writer_stops_at_its_end() {
         let (_directory, logs) = logs();
         logs.writer(REPLICA).line(Source::Stdout, "bye");
         let lines: Vec<_> = logs.follow(REPLICA, Query::default()).unwrap().collect().await;

@@ -44,15 +44,17 @@ use crate::module_log::{Source, Writer};
 /// Maximum concurrent requests of one replica. Further requests wait until one finishes or their module times out.
 const CONNECTIONS_MAX: usize = 256;
 /// The connect timeout, unless the module sets a shorter one.
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same timeout as in the proxy: a replica is on the local network, and another may be available.
-const REPLICA_CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
+const REPLICA_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// `[policy] allow_outbound`. All replicas of a node share it, so a change applies to their next requests.
+/// The networks in `[policy] allow_outbound`. All replicas of a node share the set, so a change applies to their next
+/// requests.
 pub(super) type AllowedNetworks = Arc<RwLock<BTreeSet<IpNet>>>;
 
 /// The outbound rules and state shared by the requests of one replica.
 pub(super) struct Policy {
+    /// The external hosts in the `outbound` list of the service.
     listed: BTreeSet<String>,
     allowed: AllowedNetworks,
     project: Label,
@@ -72,128 +74,149 @@ impl Policy {
         Policy { listed, allowed, project, services, log, connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)) }
     }
 
-    async fn send(&self, request: Request<WasiBody>, options: Option<RequestOptions>) -> Result<Sent, Error> {
-        let target = Target::of(request.uri())?;
+    async fn send(
+        &self,
+        request: Request<WasiBody>,
+        options: Option<RequestOptions>,
+    ) -> Result<ResponseAndDriver, Error> {
+        let target = Target::from_uri(request.uri())?;
         let options = options.unwrap_or_default();
         let destination = self.destination(&target).await?;
-        let slot = Arc::clone(&self.connections).acquire_owned().await.expect("the semaphore is never closed");
+        let permit = Arc::clone(&self.connections).acquire_owned().await.expect("the semaphore is never closed");
+
         // As for clients, a request waits for a service that temporarily has no replica.
-        let hold = match &destination {
+        let hold_time = match &destination {
             Destination::Service(service) => self.services.hold(service),
-            Destination::Outside(_) => Duration::ZERO,
+            Destination::External(_) => Duration::ZERO,
         };
-        let connect_time_max = CONNECT_TIME_MAX + hold;
-        let connect_time = options.connect_timeout.unwrap_or(connect_time_max).min(connect_time_max);
+        let timeout_max = CONNECT_TIMEOUT + hold_time;
+        let connect_timeout = options.connect_timeout.unwrap_or(timeout_max).min(timeout_max);
         let is_head = request.method() == Method::HEAD;
-        let mut request = outgoing(request);
+        let mut request = to_origin_form(request);
+
         if let Destination::Service(_) = destination {
             // As for clients, the path sent to a service must be unambiguous.
             if let Err(problem) = resolve_path(&mut request) {
                 return Err(self.refuse(&target, &problem.to_string(), Error::HttpRequestUriInvalid));
             }
         }
-        let reaching = async {
+
+        let routing = async {
             match destination {
                 Destination::Service(service) => {
-                    let (reached, passage) = self.reach(&target, &service, request).await?;
-                    Ok::<_, Error>((reached, Some(passage)))
+                    let (routed, selected) = self.route_to_service(&target, &service, request).await?;
+                    Ok::<_, Error>((routed, Some(selected)))
                 }
-                Destination::Outside(address) => {
+                Destination::External(address) => {
                     let stream = connect(address).await.map_err(Error::Connect)?;
-                    Ok((RoutedRequest::Connected(target.secure(stream).await?, request.into()), None))
+                    Ok((RoutedRequest::Connected(target.apply_tls(stream).await?, request.into()), None))
                 }
             }
         };
-        let (reached, passage) = timeout(connect_time, reaching).await.map_err(|_| Error::ConnectionTimeout)??;
-        let answered = match reached {
+
+        let (routed, selected) = timeout(connect_timeout, routing).await.map_err(|_| Error::ConnectionTimeout)??;
+        let result = match routed {
             RoutedRequest::Connected(stream, request) => exchange(stream, *request, &options).await,
-            RoutedRequest::Called(answer) => self.answer(&target, answer, &options).await.map(|response| {
-                // Matches a real connection, where hyper removes the body.
-                let response = if is_head { response.map(|_| Body::empty()) } else { response };
-                (response, Box::new(async { Ok(()) }) as Drive)
-            }),
+            RoutedRequest::Called(pending_response) => {
+                self.await_module_response(&target, pending_response, &options).await.map(|response| {
+                    // A response to HEAD has no body, as on a real connection, where hyper removes it.
+                    let response = if is_head { response.map(|_| Body::empty()) } else { response };
+                    (response, Box::new(async { Ok(()) }) as ConnectionDriver)
+                })
+            }
         };
-        if let Some(passage) = &passage {
-            passage.count(answered.as_ref().ok().map(|(response, _)| response.status()));
+
+        if let Some(selected) = &selected {
+            selected.count(result.as_ref().ok().map(|(response, _)| response.status()));
         }
-        let (response, drive) = answered?;
-        if let Some(passage) = &passage {
-            passage.succeeded();
+
+        let (response, driver) = result?;
+        if let Some(selected) = &selected {
+            selected.succeeded();
         }
-        let idle = options.between_bytes_timeout;
-        let held = RequestGuard { _slot: slot, _passage: passage };
-        Ok((response.map(|body| ResponseBody { body, idle, clock: None, _held: held }.boxed_unsync()), drive))
+
+        let idle_timeout = options.between_bytes_timeout;
+        let guard = RequestGuard { _permit: permit, _selected: selected };
+        Ok((
+            response.map(|body| ResponseBody { body, idle_timeout, idle_timer: None, _guard: guard }.boxed_unsync()),
+            driver,
+        ))
     }
 
     /// Resolves the destination of a request, if it is permitted.
     async fn destination(&self, target: &Target) -> Result<Destination, Error> {
-        // `store`, or `store.shop` with its project.
+        // The host is a service (`store`), or a service and its project (`store.shop`).
         let (service, project) = target.host.split_once('.').unwrap_or((&target.host, self.project.as_str()));
         let service = Label::new(project).and_then(|project| Ok(ServiceName::new(project, Label::new(service)?)));
         if let Some(service) = service.ok().and_then(|service| self.services.resolve(&service, &self.project)) {
             return Ok(Destination::Service(service));
         }
+
         if !is_listed(&self.listed, target) {
             let problem = "it is not a service of this project, and not listed in `outbound`";
             return Err(self.refuse(target, problem, Error::HttpRequestDenied));
         }
+
         match permitted_address(target, &self.allowed).await {
             // A network in `allow_outbound`, such as 10.0.0.0/8, may include the containers of all projects.
             Ok(address) if self.services.is_container_address(address.ip()) => {
                 let problem = "its address is in `container_cidr`; call the service by its name";
                 Err(self.refuse(target, problem, Error::DestinationIpProhibited))
             }
-            Ok(address) => Ok(Destination::Outside(address)),
-            Err(problem) => Err(self.refuse(target, &problem, Error::DestinationIpProhibited)),
+            Ok(address) => Ok(Destination::External(address)),
+            Err(problem) => Err(self.refuse(target, &problem.to_string(), Error::DestinationIpProhibited)),
         }
     }
 
     /// Connects to a replica of a service, or calls it if it is a module. Tries another if it does not accept the
     /// request.
-    async fn reach(
+    async fn route_to_service(
         &self,
         target: &Target,
         service: &ServiceName,
         mut request: Request<Body>,
     ) -> Result<(RoutedRequest, SelectedReplica), Error> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut attempts = Attempts::default();
         loop {
             // Subscribes before the lookup, so that no later change is missed.
             let changed = self.services.changed();
-            let Some(passage) = self.services.choose(service, attempts.avoided()) else {
-                if timeout_at(began + self.services.hold(service), changed).await.is_err() {
+            let Some(selected) = self.services.choose(service, attempts.avoided()) else {
+                if timeout_at(started + self.services.hold(service), changed).await.is_err() {
                     let problem = "the service has no ready replica";
                     return Err(self.refuse(target, problem, Error::DestinationUnavailable));
                 }
                 attempts.next_round();
                 continue;
             };
+
             // A replica is selected again only if there is no other.
-            let is_again = attempts.avoided().contains(&passage.replica());
-            match passage.is_module() {
+            let is_repeated = attempts.avoided().contains(&selected.replica());
+            match selected.is_module() {
                 false => {
-                    let connected = timeout(REPLICA_CONNECT_TIME_MAX, passage.connect()).await;
+                    let connected = timeout(REPLICA_CONNECT_TIMEOUT, selected.connect()).await;
                     // The replica was removed from the tables or changed its address, which may have been reassigned.
                     // The result does not apply to the current replicas.
-                    if !passage.still_leads_there() {
+                    if !selected.still_leads_there() {
                         continue;
                     }
+
                     let error = match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                         Ok(stream) => {
                             return Ok((
-                                RoutedRequest::Connected(target.secure(stream).await?, request.into()),
-                                passage,
+                                RoutedRequest::Connected(target.apply_tls(stream).await?, request.into()),
+                                selected,
                             ));
                         }
                         Err(error) => error,
                     };
-                    passage.refused(&error);
-                    if is_again || attempts.is_last(Attempts::CONNECTS_MAX) {
-                        passage.count(None);
+
+                    selected.refused(&error);
+                    if is_repeated || attempts.is_last(Attempts::CONNECTS_MAX) {
+                        selected.count(None);
                         return Err(Error::Connect(error));
                     }
-                    attempts.avoid(passage.replica());
+                    attempts.avoid(selected.replica());
                 }
                 true if target.tls => {
                     let problem = "the service is a module; use http:// to call it";
@@ -201,28 +224,28 @@ impl Policy {
                 }
                 true => {
                     let when_busy = attempts.when_busy();
-                    match passage.call(request, when_busy) {
-                        Ok(answer) => return Ok((RoutedRequest::Called(answer), passage)),
+                    match selected.call(request, when_busy) {
+                        Ok(pending_response) => return Ok((RoutedRequest::Called(pending_response), selected)),
                         Err(_) if when_busy == WhenBusy::Wait => {
                             let problem = "the module is not loaded on this node";
                             return Err(self.refuse(target, problem, Error::DestinationUnavailable));
                         }
-                        Err(given_back) => request = *given_back,
+                        Err(returned) => request = *returned,
                     }
-                    attempts.given_back(passage.replica(), is_again);
+                    attempts.given_back(selected.replica(), is_repeated);
                 }
             }
         }
     }
 
     /// Waits for the start of another module's response.
-    async fn answer(
+    async fn await_module_response(
         &self,
         target: &Target,
-        answer: ModuleResponse,
+        pending_response: ModuleResponse,
         options: &RequestOptions,
     ) -> Result<Response<Body>, Error> {
-        let response = in_time(options, answer).await?.map_err(|error| {
+        let response = with_response_timeout(options, pending_response).await?.map_err(|error| {
             self.log.line(Source::Orca, &format!("request to {target} failed: {error}"));
             match error {
                 ModuleError::Busy | ModuleError::NodeMemory => Error::ConnectionLimitReached,
@@ -231,9 +254,11 @@ impl Policy {
                 ModuleError::Trapped | ModuleError::TooMuchMemory => Error::ConnectionTerminated,
             }
         })?;
+
         if response.status().is_informational() { Err(Error::HttpProtocolError) } else { Ok(response) }
     }
 
+    /// Writes the reason for a refusal to the module's log, and returns `error`.
     fn refuse(&self, target: &Target, problem: &str, error: Error) -> Error {
         self.log.line(Source::Orca, &format!("request to {target} refused: {problem}"));
         error
@@ -243,20 +268,20 @@ impl Policy {
 enum Destination {
     Service(ServiceName),
     /// A permitted address of a listed host.
-    Outside(SocketAddr),
+    External(SocketAddr),
 }
 
 /// The destination of a request, as specified by the module.
 #[derive(Debug, PartialEq, Eq)]
 struct Target {
     tls: bool,
-    /// Lower case; an IPv6 address without brackets.
+    /// The host name in lower case, or an IP address without brackets.
     host: String,
     port: u16,
 }
 
 impl Target {
-    fn of(uri: &Uri) -> Result<Target, Error> {
+    fn from_uri(uri: &Uri) -> Result<Target, Error> {
         let tls = uri.scheme() == Some(&Scheme::HTTPS);
         let host = uri.host().ok_or(Error::HttpRequestUriInvalid)?;
         let host = host.trim_start_matches('[').trim_end_matches(']').trim_end_matches('.').to_ascii_lowercase();
@@ -264,7 +289,7 @@ impl Target {
         Ok(Target { tls, host, port })
     }
 
-    async fn secure(&self, stream: Box<dyn Duplex>) -> Result<Box<dyn Duplex>, Error> {
+    async fn apply_tls(&self, stream: Box<dyn Duplex>) -> Result<Box<dyn Duplex>, Error> {
         if !self.tls {
             return Ok(stream);
         }
@@ -289,33 +314,41 @@ async fn connect(address: SocketAddr) -> io::Result<Box<dyn Duplex>> {
 }
 
 /// Whether a list such as `api.example.com`, `*.example.com:8443` names the target. An entry without a port means
-/// the usual one of the scheme.
+/// the default port of the scheme.
 fn is_listed(list: &BTreeSet<String>, target: &Target) -> bool {
-    let usual = if target.tls { 443 } else { 80 };
+    let default_port = if target.tls { 443 } else { 80 };
     list.iter().any(|entry| {
         let (host, port) = match entry.rsplit_once(':') {
-            Some((host, port)) if !host.contains(':') => (host, port.parse().unwrap_or(usual)),
-            _ => (entry.as_str(), usual),
+            Some((host, port)) if !host.contains(':') => (host, port.parse().unwrap_or(default_port)),
+            _ => (entry.as_str(), default_port),
         };
-        let host_fits = match host.strip_prefix("*.") {
+        let host_matches = match host.strip_prefix("*.") {
             // At least one label must precede the dot, as in routes.
             Some(suffix) => target.host.strip_suffix(suffix).is_some_and(|rest| rest.len() > 1 && rest.ends_with('.')),
             None => host == target.host,
         };
-        host_fits && port == target.port
+        host_matches && port == target.port
     })
 }
 
-async fn permitted_address(target: &Target, allowed: &AllowedNetworks) -> Result<SocketAddr, String> {
-    let mut addresses = tokio::net::lookup_host((target.host.as_str(), target.port))
-        .await
-        .map_err(|error| format!("its name does not resolve ({error})"))?;
-    let allowed = allowed.read().unwrap_or_else(PoisonError::into_inner);
-    addresses.find(|address| is_permitted(&allowed, address.ip())).ok_or_else(|| {
+/// The reason why a listed host has no address that a module may connect to.
+#[derive(Debug, thiserror::Error)]
+enum AddressError {
+    #[error("its name does not resolve ({0})")]
+    Unresolved(io::Error),
+    #[error(
         "its name does not resolve to a public address; an admin can allow a private network with `[policy] \
          allow_outbound` in cluster.toml"
-            .to_owned()
-    })
+    )]
+    NotPublic,
+}
+
+/// Resolves the target to its first address that is public or in an allowed network.
+async fn permitted_address(target: &Target, allowed: &AllowedNetworks) -> Result<SocketAddr, AddressError> {
+    let mut addresses =
+        tokio::net::lookup_host((target.host.as_str(), target.port)).await.map_err(AddressError::Unresolved)?;
+    let allowed = allowed.read().unwrap_or_else(PoisonError::into_inner);
+    addresses.find(|address| is_permitted(&allowed, address.ip())).ok_or(AddressError::NotPublic)
 }
 
 /// Uses the host's CAs, which are loaded once, when a module first needs them.
@@ -333,12 +366,13 @@ fn tls_config() -> Arc<ClientConfig> {
             .with_no_client_auth();
         Arc::new(config)
     });
+
     Arc::clone(config)
 }
 
 /// Drives the connection while the response is read, and completes when it closes.
-type Drive = Box<dyn Future<Output = Result<(), Error>> + Send>;
-type Sent = (Response<WasiBody>, Drive);
+type ConnectionDriver = Box<dyn Future<Output = Result<(), Error>> + Send>;
+type ResponseAndDriver = (Response<WasiBody>, ConnectionDriver);
 
 /// A request with a resolved destination.
 enum RoutedRequest {
@@ -350,12 +384,12 @@ enum RoutedRequest {
 /// Held until the response is read: one of the replica's connection permits, and an in-flight slot at the target
 /// service.
 struct RequestGuard {
-    _slot: OwnedSemaphorePermit,
-    _passage: Option<SelectedReplica>,
+    _permit: OwnedSemaphorePermit,
+    _selected: Option<SelectedReplica>,
 }
 
 /// Converts a request to origin form. The absolute form is only for proxies.
-fn outgoing(mut request: Request<WasiBody>) -> Request<Body> {
+fn to_origin_form(mut request: Request<WasiBody>) -> Request<Body> {
     let path = request.uri().path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/"));
     *request.uri_mut() = Uri::from(path);
     request.map(|body| {
@@ -375,53 +409,54 @@ fn resolve_path(request: &mut Request<Body>) -> Result<(), PathProblem> {
         path.extend_from_slice(query.as_bytes());
     }
     let path = PathAndQuery::from_maybe_shared(Bytes::from(path));
-    *request.uri_mut() = Uri::from(path.expect("taking out segments and escapes of letters leaves a path"));
+    *request.uri_mut() = Uri::from(path.expect("normalizing a valid path yields a valid path"));
     Ok(())
 }
 
-/// A connection per request.
+/// Sends one request on a connection that is not reused.
 async fn exchange(
     stream: Box<dyn Duplex>,
     request: Request<Body>,
     options: &RequestOptions,
-) -> Result<(Response<Body>, Drive), Error> {
+) -> Result<(Response<Body>, ConnectionDriver), Error> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let mut connection = Box::pin(connection);
-    let answer = async {
+    let pending_response = async {
         // `connection` must be polled for the response to arrive.
-        let mut answer = std::pin::pin!(sender.send_request(request));
-        let mut ended = false;
+        let mut sending = std::pin::pin!(sender.send_request(request));
+        let mut is_closed = false;
         std::future::poll_fn(|context| {
-            if let Poll::Ready(answer) = answer.as_mut().poll(context) {
-                return Poll::Ready(answer.map_err(Error::from));
+            if let Poll::Ready(response) = sending.as_mut().poll(context) {
+                return Poll::Ready(response.map_err(Error::from));
             }
-            if !ended {
+            if !is_closed {
                 let result = ready!(connection.as_mut().poll(context));
-                ended = true;
+                is_closed = true;
                 result?;
             }
-            answer.as_mut().poll(context).map_err(Error::from)
+            sending.as_mut().poll(context).map_err(Error::from)
         })
         .await
     };
-    let response = in_time(options, answer).await??;
+
+    let response = with_response_timeout(options, pending_response).await??;
     Ok((response.map(Body::from), Box::new(async move { connection.await.map_err(Error::from) })))
 }
 
 /// Applies the response timeout that the module set. Without one, the module's own deadline applies.
-async fn in_time<F: Future>(options: &RequestOptions, answer: F) -> Result<F::Output, Error> {
+async fn with_response_timeout<F: Future>(options: &RequestOptions, pending_response: F) -> Result<F::Output, Error> {
     match options.first_byte_timeout {
-        Some(limit) => timeout(limit, answer).await.map_err(|_| Error::ConnectionReadTimeout),
-        None => Ok(answer.await),
+        Some(limit) => timeout(limit, pending_response).await.map_err(|_| Error::ConnectionReadTimeout),
+        None => Ok(pending_response.await),
     }
 }
 
 /// A response body with the read timeout that the module set.
 struct ResponseBody {
     body: Body,
-    idle: Option<Duration>,
-    clock: Option<Pin<Box<tokio::time::Sleep>>>,
-    _held: RequestGuard,
+    idle_timeout: Option<Duration>,
+    idle_timer: Option<Pin<Box<tokio::time::Sleep>>>,
+    _guard: RequestGuard,
 }
 
 impl http_body::Body for ResponseBody {
@@ -430,7 +465,7 @@ impl http_body::Body for ResponseBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
-            self.clock = None;
+            self.idle_timer = None;
             return Poll::Ready(frame.map(|frame| {
                 frame.map_err(|error| match error {
                     BodyError::Broken(error) => Error::from(error),
@@ -440,9 +475,10 @@ impl http_body::Body for ResponseBody {
                 })
             }));
         }
-        let Some(idle) = self.idle else { return Poll::Pending };
-        let clock = self.clock.get_or_insert_with(|| Box::pin(tokio::time::sleep(idle)));
-        clock.as_mut().poll(context).map(|()| Some(Err(Error::ConnectionReadTimeout)))
+
+        let Some(idle_timeout) = self.idle_timeout else { return Poll::Pending };
+        let idle_timer = self.idle_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(idle_timeout)));
+        idle_timer.as_mut().poll(context).map(|()| Some(Err(Error::ConnectionReadTimeout)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -463,7 +499,7 @@ impl WasiHttpHooks for Outbound {
         request: Request<WasiBody>,
         options: Option<RequestOptions>,
         _problem: Box<dyn Future<Output = Result<(), Error>> + Send>,
-    ) -> Box<dyn Future<Output = Result<Sent, Error>> + Send> {
+    ) -> Box<dyn Future<Output = Result<ResponseAndDriver, Error>> + Send> {
         let policy = Arc::clone(&self.0);
         Box::new(async move { policy.send(request, options).await })
     }
@@ -488,7 +524,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listed_host_is_that_host_at_that_port() {
+    fn a_list_entry_matches_only_its_host_and_port() {
         let list = BTreeSet::from(["api.example.com", "*.example.org:8443"].map(str::to_owned));
         for (url, listed) in [
             ("https://api.example.com/x", true),
@@ -504,21 +540,22 @@ mod tests {
             ("https://evilexample.org:8443/", false),
             ("https://api.example.com@10.0.0.1/", false),
         ] {
-            let target = Target::of(&url.parse().unwrap()).unwrap();
+            let target = Target::from_uri(&url.parse().unwrap()).unwrap();
             assert_eq!(is_listed(&list, &target), listed, "{url} is {target:?}");
         }
     }
 
+    fn normalize(target: &str) -> Result<String, PathProblem> {
+        let mut request = Request::new(Body::empty());
+        *request.uri_mut() = target.parse().unwrap();
+        resolve_path(&mut request).map(|()| request.uri().to_string())
+    }
+
     #[test]
-    fn a_service_is_asked_for_the_path_that_is_meant() {
-        let ask = |target: &str| {
-            let mut request = Request::new(Body::empty());
-            *request.uri_mut() = target.parse().unwrap();
-            resolve_path(&mut request).map(|()| request.uri().to_string())
-        };
-        assert_eq!(ask("/a/../b%2e;x?c=/../d").as_deref(), Ok("/b.;x?c=/../d"));
-        assert_eq!(ask("/a//b?x").as_deref(), Ok("/a//b?x"));
-        assert_eq!(ask("/../b"), Err(PathProblem::Climbs));
-        assert_eq!(ask("/a%5cb").as_deref(), Ok("/a%5cb"));
+    fn the_path_sent_to_a_service_is_normalized() {
+        assert_eq!(normalize("/a/../b%2e;x?c=/../d").as_deref(), Ok("/b.;x?c=/../d"));
+        assert_eq!(normalize("/a//b?x").as_deref(), Ok("/a//b?x"));
+        assert_eq!(normalize("/../b"), Err(PathProblem::Climbs));
+        assert_eq!(normalize("/a%5cb").as_deref(), Ok("/a%5cb"));
     }
 }

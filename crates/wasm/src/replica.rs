@@ -27,12 +27,12 @@ use wasmtime_wasi_http::p2::body::HyperOutgoingBody;
 use zeroize::Zeroizing;
 
 use super::budget::{BudgetShare, Charge};
-use super::engine::{Component, Engine, RUNS, Running, SERVES};
+use super::engine::{COMMAND_INTERFACE, Component, Engine, HANDLER_INTERFACE, RunningGuard};
 use super::failure::{CallContext, CallError};
+use super::fast_path::FastPathCredit;
 use super::guest::{Deadline, Guest, InstanceConfig, OVERHEAD_BYTES};
 use super::outbound::Policy;
-use super::pace::Pace;
-use super::spare::{Spare, SpareInstance};
+use super::spare::{SpareInstance, SpareSlot};
 use crate::module_log::{Source, Writer};
 
 /// How long a request waits for an instance and for memory before it is rejected. The proxy holds requests for a
@@ -51,7 +51,7 @@ pub struct ReplicaConfig {
     pub env: Vec<(String, Zeroizing<String>)>,
     pub limits: ModuleLimits,
     pub log: Writer,
-    /// The services of its project that the module may call.
+    /// The services of the project that the module may call.
     pub services: Services,
 }
 
@@ -70,25 +70,29 @@ pub(super) struct Replica {
     outbound: Arc<Policy>,
     pub(super) instances: Arc<Semaphore>,
     stopping: CancellationToken,
-    pub(super) pace: Arc<Pace>,
-    pub(super) spare: Spare,
-    pub(super) part: BudgetShare,
+    pub(super) fast_path: Arc<FastPathCredit>,
+    pub(super) spare: SpareSlot,
+    pub(super) share: BudgetShare,
 }
 
 impl Engine {
-    pub fn start(&self, component: &Component, start: ReplicaConfig) -> Module {
-        let ReplicaConfig { replica, service, mut env, limits, log, services } = start;
+    /// Starts a replica of the component.
+    pub fn start(&self, component: &Component, config: ReplicaConfig) -> Module {
+        let ReplicaConfig { replica, service, mut env, limits, log, services } = config;
         for (name, value) in [("ORCA_SERVICE", service.service.to_string()), ("ORCA_REPLICA", replica.to_string())] {
-            if env.iter().all(|(given, _)| given != name) {
+            if env.iter().all(|(existing, _)| existing != name) {
                 env.push((name.to_owned(), value.into()));
             }
         }
+
         let allowed = Arc::clone(&self.0.allowed_networks);
         let outbound = Policy::new(limits.outbound.clone(), allowed, service.project.clone(), services, log.clone());
         let instances = Arc::new(Semaphore::new(limits.concurrency as usize));
-        let (engine, component) = (self.clone(), component.clone());
+        let engine = self.clone();
+        let component = component.clone();
         let stopping = CancellationToken::new();
-        let part = self.budget().join(&service);
+        let share = self.budget().join(&service);
+
         Module(Arc::new(Replica {
             engine,
             component,
@@ -100,9 +104,9 @@ impl Engine {
             outbound: Arc::new(outbound),
             instances,
             stopping,
-            pace: Arc::default(),
-            spare: Spare::default(),
-            part,
+            fast_path: Arc::default(),
+            spare: SpareSlot::default(),
+            share,
         }))
     }
 }
@@ -119,59 +123,70 @@ impl Module {
     pub async fn call(
         &self,
         request: Request<Body>,
-        place: Option<InstancePermit>,
+        permit: Option<InstancePermit>,
     ) -> Result<Response<Body>, CallError> {
-        let result = self.answer(request, place).await;
+        let result = self.dispatch(request, permit).await;
         if let Err(error) = &result {
-            self.0.note(error);
+            self.0.report_failure(error);
         }
         result
     }
 
-    async fn answer(&self, request: Request<Body>, place: Option<InstancePermit>) -> Result<Response<Body>, CallError> {
+    async fn dispatch(
+        &self,
+        request: Request<Body>,
+        reserved: Option<InstancePermit>,
+    ) -> Result<Response<Body>, CallError> {
         let replica = &self.0;
-        if !replica.component.serves() {
-            return Err(CallError::NotExported { wanted: SERVES });
+        if !replica.component.is_http_handler() {
+            return Err(CallError::NotExported { interface: HANDLER_INTERFACE });
         }
-        let (permit, waited) = match place {
+
+        let (permit, waited) = match reserved {
             Some(InstancePermit(permit)) => (permit, Duration::ZERO),
             None => {
-                let begun = Instant::now();
-                (replica.admit(ADMISSION_WAIT_MAX).await?, begun.elapsed())
+                let started = Instant::now();
+                (replica.admit(ADMISSION_WAIT_MAX).await?, started.elapsed())
             }
         };
-        let begins = match replica.spare.take(replica.limits.timeout) {
+
+        let source = match replica.spare.take(replica.limits.timeout) {
             Some(SpareInstance { store, instance, deadline, charge, .. }) => {
-                InstanceSource::Made { store, instance, deadline, charge: charge.into_charge() }
+                InstanceSource::Spare { store, instance, deadline, charge: charge.into_charge() }
             }
-            None => InstanceSource::WithMemory(replica.charge(ADMISSION_WAIT_MAX.saturating_sub(waited)).await?),
+            None => InstanceSource::New(replica.charge(ADMISSION_WAIT_MAX.saturating_sub(waited)).await?),
         };
-        let (begin, begun) = oneshot::channel();
-        let end = Arc::new(OnceLock::new());
-        let mut serving = Box::pin(Arc::clone(replica).serve(request, begin, Arc::clone(&end), permit, begins));
+
+        let (head_sender, head_receiver) = oneshot::channel();
+        let failure = Arc::new(OnceLock::new());
+        let mut serving =
+            Box::pin(Arc::clone(replica).serve(request, head_sender, Arc::clone(&failure), permit, source));
         let runtime = replica.engine.runtime();
-        let first = if replica.pace.is_quick() { take_turn(serving.as_mut(), runtime) } else { FirstPoll::Unfinished };
-        let mut instance = AbortOnDrop(match first {
+        let first_poll =
+            if replica.fast_path.is_fast() { poll_inline(serving.as_mut(), runtime) } else { FirstPoll::Unfinished };
+        let mut instance = AbortOnDrop(match first_poll {
             FirstPoll::Unfinished => Some(runtime.spawn(serving).abort_handle()),
             FirstPoll::Panicked => None,
-            FirstPoll::Last(remains) => {
-                // Lets the caller send the response first, because this takes as long as many requests do.
+            FirstPoll::Finished(finished) => {
+                // A separate task lets the caller send the response first, because cleanup and instantiation take as
+                // long as many requests do.
                 let replica = Arc::clone(replica);
                 tokio::spawn(async move {
-                    drop(remains);
-                    replica.make_spare();
+                    drop(finished);
+                    replica.create_spare();
                 });
                 None
             }
         });
-        match begun.await {
+
+        match head_receiver.await {
             Ok(Ok(response)) => {
                 instance.0 = None;
-                Ok(response.map(|body| Body::stream(GuestResponseBody { body, end })))
+                Ok(response.map(|body| Body::stream(GuestResponseBody { body, failure })))
             }
             Ok(Err(code)) => Err(CallError::refused(&code)),
             // The instance has exited. It records the reason before exiting.
-            Err(_) => Err(end.get().cloned().unwrap_or(CallError::NoAnswer)),
+            Err(_) => Err(failure.get().cloned().unwrap_or(CallError::NoResponse)),
         }
     }
 
@@ -179,19 +194,20 @@ impl Module {
     /// request.
     pub async fn run(&self, wait_max: Duration) -> Result<(), CallError> {
         let replica = Arc::clone(&self.0);
-        let running = async {
-            let begun = Instant::now();
+        let execution = async {
+            let started = Instant::now();
             let permit = replica.admit(wait_max).await?;
-            let charge = replica.charge(wait_max.saturating_sub(begun.elapsed())).await?;
-            let running = self.0.engine.runtime().spawn(Arc::clone(&replica).run(permit, charge));
-            let mut instance = AbortOnDrop(Some(running.abort_handle()));
-            let result = running.await.unwrap_or_else(|error| Err(CallError::Runtime { problem: error.to_string() }));
+            let charge = replica.charge(wait_max.saturating_sub(started.elapsed())).await?;
+            let task = self.0.engine.runtime().spawn(Arc::clone(&replica).run(permit, charge));
+            let mut instance = AbortOnDrop(Some(task.abort_handle()));
+            let result = task.await.unwrap_or_else(|error| Err(CallError::Runtime { problem: error.to_string() }));
             instance.0 = None;
             result
         };
-        let result = running.await;
+
+        let result = execution.await;
         if let Err(error) = &result {
-            self.0.note(error);
+            self.0.report_failure(error);
         }
         result
     }
@@ -215,18 +231,18 @@ pub struct InstancePermit(OwnedSemaphorePermit);
 /// The result of an instance's first time slice.
 enum FirstPoll<T> {
     Unfinished,
-    Last(T),
+    Finished(T),
     Panicked,
 }
 
 /// Runs an instance's first time slice on this thread, in the runtime's context.
-fn take_turn<T>(instance: Pin<&mut impl Future<Output = T>>, runtime: &tokio::runtime::Handle) -> FirstPoll<T> {
+fn poll_inline<T>(instance: Pin<&mut impl Future<Output = T>>, runtime: &tokio::runtime::Handle) -> FirstPoll<T> {
     // Awaited resources belong to the runtime, which polls them again once the instance has moved there.
     let _entered = runtime.enter();
     let mut context = Context::from_waker(Waker::noop());
     // As on the runtime, a panic aborts the instance and not the caller.
     match catch_unwind(AssertUnwindSafe(|| instance.poll(&mut context))) {
-        Ok(Poll::Ready(remains)) => FirstPoll::Last(remains),
+        Ok(Poll::Ready(finished)) => FirstPoll::Finished(finished),
         Ok(Poll::Pending) => FirstPoll::Unfinished,
         Err(_panic) => FirstPoll::Panicked,
     }
@@ -234,14 +250,10 @@ fn take_turn<T>(instance: Pin<&mut impl Future<Output = T>>, runtime: &tokio::ru
 
 /// The source of a request's instance.
 enum InstanceSource {
-    /// An existing instance.
-    Made {
-        store: Store<Guest>,
-        instance: Proxy,
-        deadline: Deadline,
-        charge: Arc<Charge>,
-    },
-    WithMemory(Arc<Charge>),
+    /// A spare instance that was created in advance.
+    Spare { store: Store<Guest>, instance: Proxy, deadline: Deadline, charge: Arc<Charge> },
+    /// The charge for an instance that must still be created.
+    New(Arc<Charge>),
 }
 
 /// A finished instance that awaits cleanup. It still holds its permit.
@@ -249,7 +261,7 @@ struct FinishedInstance {
     _store: Store<Guest>,
     /// Dropped after the store, whose memory it accounts for.
     _charge: Arc<Charge>,
-    _running: Running,
+    _running: RunningGuard,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -264,10 +276,11 @@ impl Drop for AbortOnDrop {
     }
 }
 
-type Begin =
+/// Delivers the start of the response to the caller.
+type HeadSender =
     oneshot::Sender<Result<Response<HyperOutgoingBody>, wasmtime_wasi_http::p2::bindings::http::types::ErrorCode>>;
-/// The error of a failed instance.
-type End = Arc<OnceLock<CallError>>;
+/// Holds the error of a failed instance, for the caller to read.
+type FailureSlot = Arc<OnceLock<CallError>>;
 
 impl Replica {
     async fn admit(&self, wait_max: Duration) -> Result<OwnedSemaphorePermit, CallError> {
@@ -278,37 +291,40 @@ impl Replica {
         }
     }
 
+    /// Runs one instance for a request. The caller decides when to clean it up.
     async fn serve(
         self: Arc<Self>,
         request: Request<Body>,
-        begin: Begin,
-        end: End,
+        head_sender: HeadSender,
+        failure: FailureSlot,
         permit: OwnedSemaphorePermit,
-        begins: InstanceSource,
+        source: InstanceSource,
     ) -> FinishedInstance {
-        let running = self.engine.running();
+        let running = self.engine.track_running();
         // The charge is declared first, so that it is dropped last on cancellation.
-        let (charge, mut store, instance, deadline) = match begins {
-            InstanceSource::Made { store, instance, deadline, charge } => (charge, store, Some(instance), deadline),
-            InstanceSource::WithMemory(charge) => {
+        let (charge, mut store, instance, deadline) = match source {
+            InstanceSource::Spare { store, instance, deadline, charge } => (charge, store, Some(instance), deadline),
+            InstanceSource::New(charge) => {
                 let deadline = Deadline::after(self.limits.timeout);
-                let store = self.store(deadline.clone(), &charge);
+                let store = self.create_store(deadline.clone(), &charge);
                 (charge, store, None, deadline)
             }
         };
-        // Dropped after `end` is set, because a caller that receives no response reads `end`.
-        let mut begin = Some(begin);
+
+        // The sender is dropped after `failure` is set, because a caller that receives no response reads `failure`.
+        let mut head_sender = Some(head_sender);
         let result = {
-            let guest = self.handle(&mut store, instance, request, &mut begin, deadline.clone());
-            self.within(guest, &deadline).await
+            let guest = self.handle(&mut store, instance, request, &mut head_sender, deadline.clone());
+            self.await_with_deadline(guest, &deadline).await
         };
         if let Err(error) = result {
-            let error = self.read(error, &store);
+            let error = self.classify_failure(error, &store);
             // A caller that waits for the response head or body reads this once the store is dropped.
-            if end.set(error.clone()).is_ok() && deadline.has_moved() {
-                self.note(&error);
+            if failure.set(error.clone()).is_ok() && deadline.is_extended() {
+                self.report_failure(&error);
             }
         }
+
         FinishedInstance { _store: store, _charge: charge, _running: running, _permit: permit }
     }
 
@@ -317,44 +333,49 @@ impl Replica {
         store: &mut Store<Guest>,
         instance: Option<Proxy>,
         request: Request<Body>,
-        begin: &mut Option<Begin>,
+        head_sender: &mut Option<HeadSender>,
         deadline: Deadline,
     ) -> wasmtime::Result<()> {
-        let pre = self.component.handler().expect("looked at before");
-        let (scheme, request) = self.incoming(request);
+        let handler_pre =
+            self.component.handler().expect("`dispatch` has checked that the component exports a handler");
+        let (scheme, request) = self.to_guest_request(request);
         let timeout = self.limits.timeout;
         let mut http = store.data_mut().http();
         let request = http.new_incoming_request(scheme, request)?;
-        let given = Arc::new(Mutex::new(None));
+        let response_slot = Arc::new(Mutex::new(None));
+
         let response = http.new_response_outparam_from_callback({
-            let given = Arc::clone(&given);
+            let response_slot = Arc::clone(&response_slot);
             move |response| {
                 deadline.extend(timeout);
-                *given.lock().unwrap_or_else(PoisonError::into_inner) = Some(response);
+                *response_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(response);
             }
         })?;
+
         let guest = async {
             let instance = match instance {
                 Some(instance) => instance,
-                None => pre.instantiate_async(&mut *store).await?,
+                None => handler_pre.instantiate_async(&mut *store).await?,
             };
             instance.wasi_http_incoming_handler().call_handle(store, request, response).await
         };
+
         // The response is forwarded when the guest's time slice ends, at most a tick later. Most guests have finished
         // by then, so the caller wakes once instead of for the head, the body and its end.
         let mut guest = pin!(guest);
-        let mut first_turn = Some(Instant::now());
+        let mut first_slice_start = Some(Instant::now());
+
         poll_fn(|context| {
             let polled = guest.as_mut().poll(context);
-            if let Some(began) = first_turn.take() {
-                self.pace.took_turn(began.elapsed(), polled.is_ready());
+            if let Some(started) = first_slice_start.take() {
+                self.fast_path.record_slice(started.elapsed(), polled.is_ready());
             }
-            let response = given.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let response = response_slot.lock().unwrap_or_else(PoisonError::into_inner).take();
             if let Some(response) = response
-                && let Some(begin) = begin.take()
+                && let Some(head_sender) = head_sender.take()
             {
                 // If the caller stopped waiting, the instance is about to be aborted.
-                let _ = begin.send(response);
+                let _ = head_sender.send(response);
             }
             polled
         })
@@ -362,22 +383,25 @@ impl Replica {
     }
 
     async fn run(self: Arc<Self>, _permit: OwnedSemaphorePermit, charge: Arc<Charge>) -> Result<(), CallError> {
-        let Some(pre) = self.component.program() else { return Err(CallError::NotExported { wanted: RUNS }) };
-        let _running = self.engine.running();
+        let Some(command_pre) = self.component.command() else {
+            return Err(CallError::NotExported { interface: COMMAND_INTERFACE });
+        };
+        let _running = self.engine.track_running();
         let deadline = Deadline::after(self.limits.timeout);
-        let mut store = self.store(deadline.clone(), &charge);
+        let mut store = self.create_store(deadline.clone(), &charge);
+
         let result = {
             let guest = async {
-                let instance = pre.instantiate_async(&mut store).await?;
+                let instance = command_pre.instantiate_async(&mut store).await?;
                 instance.wasi_cli_run().call_run(&mut store).await
             };
-            self.within(guest, &deadline).await
+            self.await_with_deadline(guest, &deadline).await
         };
         match result {
             Ok(Ok(())) => Ok(()),
             Ok(Err(())) => Err(CallError::Exited { code: 1 }),
-            Err(error) => match self.read(error, &store) {
-                // The normal exit of a C or Rust program.
+            Err(error) => match self.classify_failure(error, &store) {
+                // This is the normal exit of a C or Rust program.
                 CallError::Exited { code: 0 } => Ok(()),
                 error => Err(error),
             },
@@ -385,62 +409,67 @@ impl Replica {
     }
 
     /// Waits for an instance until its deadline, which may be extended, or until the replica stops.
-    async fn within<T>(
+    async fn await_with_deadline<T>(
         &self,
         guest: impl Future<Output = wasmtime::Result<T>>,
         deadline: &Deadline,
-    ) -> Result<T, Ending> {
+    ) -> Result<T, InstanceFailure> {
         let mut guest = pin!(guest);
         let mut stopping = pin!(self.stopping.cancelled());
-        let until = || (deadline.at() + DEADLINE_GRACE).into();
-        let mut clock = pin!(tokio::time::sleep_until(until()));
+        let cutoff = || (deadline.at() + DEADLINE_GRACE).into();
+        let mut timer = pin!(tokio::time::sleep_until(cutoff()));
+
         loop {
             tokio::select! {
                 // Polls the guest first: if it finishes in its first time slice, no timer is needed.
                 biased;
-                result = &mut guest => return result.map_err(Ending::Error),
-                () = &mut stopping => return Err(Ending::Stopped),
-                () = &mut clock => {
-                    if until() <= clock.deadline() {
-                        return Err(Ending::Deadline);
+                result = &mut guest => return result.map_err(InstanceFailure::Error),
+                () = &mut stopping => return Err(InstanceFailure::Stopped),
+                () = &mut timer => {
+                    if cutoff() <= timer.deadline() {
+                        return Err(InstanceFailure::Deadline);
                     }
-                    clock.as_mut().reset(until());
+                    timer.as_mut().reset(cutoff());
                 }
             }
         }
     }
 
-    fn read(&self, ending: Ending, store: &Store<Guest>) -> CallError {
+    fn classify_failure(&self, failure: InstanceFailure, store: &Store<Guest>) -> CallError {
         let ModuleLimits { memory, timeout, .. } = self.limits;
-        match ending {
-            Ending::Stopped => CallError::Stopped,
-            Ending::Deadline => CallError::TimedOut { limit: timeout, place: None },
-            Ending::Error(error) => {
+        match failure {
+            InstanceFailure::Stopped => CallError::Stopped,
+            InstanceFailure::Deadline => CallError::TimedOut { limit: timeout, location: None },
+            InstanceFailure::Error(error) => {
                 let memory_denied = store.data().memory_denied();
-                let memory_short = store.data().memory_was_short().then(|| self.part.bounds());
-                CallError::of(&error, &CallContext { timeout, memory, memory_denied, memory_short })
+                let exhausted_budget = store.data().budget_was_exhausted().then(|| self.share.limits());
+                CallError::classify(&error, &CallContext { timeout, memory, memory_denied, exhausted_budget })
             }
         }
     }
 
-    /// Creates the instance for the next request, if the module is quick and the node has room.
-    pub(super) fn make_spare(&self) {
-        if !self.pace.is_quick() || self.is_stopping() || self.spare.is_there() {
+    /// Creates the instance for the next request, if the module is fast and the node has capacity.
+    pub(super) fn create_spare(&self) {
+        if !self.fast_path.is_fast() || self.is_stopping() || self.spare.is_present() {
             return;
         }
-        let (Some(handler), Some(place)) = (self.component.handler(), self.engine.place_for_spare()) else { return };
-        // None where memory is short.
-        let Some(charge) = self.part.charge_spare(self.instance_bytes()) else { return };
+
+        let (Some(handler), Some(permit)) = (self.component.handler(), self.engine.try_acquire_spare_permit()) else {
+            return;
+        };
+
+        // No spare is created while memory is scarce.
+        let Some(charge) = self.share.charge_spare(self.instance_bytes()) else { return };
         // While the instance counts as running, the ticker interrupts a long time slice.
-        let _running = self.engine.running();
+        let _running = self.engine.track_running();
         let deadline = Deadline::after(self.limits.timeout);
-        let mut store = self.store(deadline.clone(), charge.charge());
-        let made = take_turn(pin!(handler.instantiate_async(&mut store)), self.engine.runtime());
-        match made {
-            FirstPoll::Last(Ok(instance)) => {
-                self.spare.put(SpareInstance { store, instance, deadline, charge, _place: place })
+        let mut store = self.create_store(deadline.clone(), charge.charge());
+        let first_poll = poll_inline(pin!(handler.instantiate_async(&mut store)), self.engine.runtime());
+        match first_poll {
+            FirstPoll::Finished(Ok(instance)) => {
+                self.spare.put(SpareInstance { store, instance, deadline, charge, _permit: permit })
             }
-            FirstPoll::Last(Err(_)) | FirstPoll::Unfinished | FirstPoll::Panicked => {}
+            FirstPoll::Finished(Err(_)) | FirstPoll::Unfinished | FirstPoll::Panicked => {}
         }
     }
 
@@ -448,37 +477,40 @@ impl Replica {
         self.stopping.is_cancelled()
     }
 
-    fn store(&self, deadline: Deadline, charge: &Arc<Charge>) -> Store<Guest> {
-        let Replica { env, limits, log, outbound, pace, .. } = self;
-        let (memory, host) = (limits.memory, limits.host);
-        Guest::store(
+    fn create_store(&self, deadline: Deadline, charge: &Arc<Charge>) -> Store<Guest> {
+        let Replica { env, limits, log, outbound, fast_path, .. } = self;
+        let memory = limits.memory;
+        let host = limits.host;
+        Guest::create_store(
             self.engine.wasmtime(),
-            InstanceConfig { env, memory, host, charge, log, outbound, pace, deadline },
+            InstanceConfig { env, memory, host, charge, log, outbound, fast_path, deadline },
         )
     }
 
     /// The bytes charged before an instance is created.
     pub(crate) fn instance_bytes(&self) -> u64 {
-        OVERHEAD_BYTES + self.component.initial(self.limits.memory).0
+        OVERHEAD_BYTES + self.component.initial_memory(self.limits.memory).0
     }
 
     /// Charges the initial memory of an instance.
     async fn charge(&self, wait_max: Duration) -> Result<Arc<Charge>, CallError> {
         let bytes = self.instance_bytes();
-        if let Some(charge) = self.part.charge(bytes) {
+        if let Some(charge) = self.share.charge(bytes) {
             return Ok(Arc::new(charge));
         }
-        let waiting = tokio::time::timeout(wait_max, self.part.wait(bytes));
+
+        let waiting = tokio::time::timeout(wait_max, self.share.wait(bytes));
         let charge = tokio::select! {
             charge = waiting => charge.ok().flatten(),
             () = self.stopping.cancelled() => return Err(CallError::Stopped),
         };
-        let (most, total) = self.part.bounds();
-        charge.map(Arc::new).ok_or(CallError::NoMemory { wanted: Memory(bytes), most, total })
+
+        let (service_limit, total) = self.share.limits();
+        charge.map(Arc::new).ok_or(CallError::NoMemory { needed: Memory(bytes), service_limit, total })
     }
 
     /// Converts a request to the form that the module receives.
-    fn incoming(&self, mut request: Request<Body>) -> (Scheme, Request<GuestBody>) {
+    fn to_guest_request(&self, mut request: Request<Body>) -> (Scheme, Request<GuestBody>) {
         let headers = request.headers_mut();
         // The proxy terminates TLS and reports it in this header.
         let tls = headers.get("x-forwarded-proto").is_some_and(|proto| proto == "https");
@@ -488,21 +520,22 @@ impl Replica {
             let name = HeaderValue::from_str(self.service.service.as_str()).expect("a label is a header value");
             request.headers_mut().insert(HOST, name);
         }
+
         let scheme = if tls { Scheme::Https } else { Scheme::Http };
-        (scheme, request.map(|body| body.map_err(broken as fn(BodyError) -> wasmtime_wasi_http::Error)))
+        (scheme, request.map(|body| body.map_err(to_wasi_error as fn(BodyError) -> wasmtime_wasi_http::Error)))
     }
 
     /// Writes a failed call to the replica's log. Errors that the module did not cause are omitted: a line for each
     /// excess request would displace the module's own output.
-    fn note(&self, error: &CallError) {
+    fn report_failure(&self, error: &CallError) {
         match error {
             CallError::Busy { .. } | CallError::NodeBusy | CallError::Stopped => {}
-            CallError::NoMemory { .. } => self.engine.budget().note_refused(&self.service),
+            CallError::NoMemory { .. } => self.engine.budget().record_refusal(&self.service),
             error => {
-                if let CallError::MemoryShort { .. } = error {
-                    self.engine.budget().note_refused(&self.service);
+                if let CallError::BudgetExhausted { .. } = error {
+                    self.engine.budget().record_refusal(&self.service);
                 }
-                self.pace.lingered();
+                self.fast_path.reset();
                 self.log.line(Source::Orca, &error.to_string());
             }
         }
@@ -511,11 +544,12 @@ impl Replica {
 
 type GuestBody = http_body_util::combinators::MapErr<Body, fn(BodyError) -> wasmtime_wasi_http::Error>;
 
-fn broken(_: BodyError) -> wasmtime_wasi_http::Error {
+fn to_wasi_error(_: BodyError) -> wasmtime_wasi_http::Error {
     wasmtime_wasi_http::Error::ConnectionTerminated
 }
 
-enum Ending {
+/// The reason why an instance did not finish normally.
+enum InstanceFailure {
     Error(wasmtime::Error),
     Deadline,
     Stopped,
@@ -524,7 +558,7 @@ enum Ending {
 /// A response body. It returns an error if the instance failed, so that a truncated body does not appear complete.
 struct GuestResponseBody {
     body: HyperOutgoingBody,
-    end: End,
+    failure: FailureSlot,
 }
 
 impl http_body::Body for GuestResponseBody {
@@ -538,7 +572,7 @@ impl http_body::Body for GuestResponseBody {
         Pin::new(&mut self.body).poll_frame(context).map(|frame| match frame {
             Some(Ok(frame)) => Some(Ok(frame)),
             Some(Err(error)) => Some(Err(BodyError::Module(Box::new(error)))),
-            None => self.end.get().map(|error| Err(BodyError::Module(Box::new(error.clone())))),
+            None => self.failure.get().map(|error| Err(BodyError::Module(Box::new(error.clone())))),
         })
     }
 

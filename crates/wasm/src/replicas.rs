@@ -31,11 +31,11 @@ impl Replicas {
 impl Modules for Replicas {
     fn call(&self, replica: ReplicaId, request: Request<Body>, when_busy: WhenBusy) -> CallResult {
         let Some(module) = self.get(replica) else { return Err(Box::new(request)) };
-        let place = module.place();
-        if place.is_none() && when_busy == WhenBusy::GiveBack {
+        let permit = module.place();
+        if permit.is_none() && when_busy == WhenBusy::GiveBack {
             return Err(Box::new(request));
         }
-        Ok(Box::pin(async move { module.call(request, place).await.map_err(|error| ModuleError::from(&error)) }))
+        Ok(Box::pin(async move { module.call(request, permit).await.map_err(|error| ModuleError::from(&error)) }))
     }
 }
 

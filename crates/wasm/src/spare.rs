@@ -1,8 +1,9 @@
 //! An instance that is created before its request arrives. Instantiation is half the cost of a fast module's request.
 //!
 //! The task that cleans up an instance creates the next one after the response has been sent. Each replica of a fast
-//! module ([`pace`](super::pace)) has at most one, and it serves a single request. If instantiation fails or exceeds
-//! one time slice, it is abandoned without a report: the next request creates its own instance and gets the error.
+//! module ([`fast_path`](super::fast_path)) has at most one, and it serves a single request. If instantiation fails or
+//! exceeds one time slice, it is abandoned without a report: the next request creates its own instance and gets the
+//! error.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use super::guest::{Deadline, Guest};
 
 /// A replica's slot for a spare instance.
 #[derive(Default)]
-pub(super) struct Spare(Mutex<Option<SpareInstance>>);
+pub(super) struct SpareSlot(Mutex<Option<SpareInstance>>);
 
 pub(super) struct SpareInstance {
     pub(super) store: Store<Guest>,
@@ -25,27 +26,27 @@ pub(super) struct SpareInstance {
     /// Dropped after the store, whose memory it accounts for.
     pub(super) charge: SpareCharge,
     /// Counts towards the node's limit of spare instances.
-    pub(super) _place: OwnedSemaphorePermit,
+    pub(super) _permit: OwnedSemaphorePermit,
 }
 
-impl Spare {
-    pub(super) fn put(&self, ready: SpareInstance) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(ready);
+impl SpareSlot {
+    pub(super) fn put(&self, spare: SpareInstance) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(spare);
     }
 
     /// Takes the spare instance, if any, and sets its deadline to `timeout` from now.
     pub(super) fn take(&self, timeout: Duration) -> Option<SpareInstance> {
-        let mut ready = self.0.lock().unwrap_or_else(PoisonError::into_inner).take()?;
-        ready.deadline.begin(timeout);
-        Guest::begin(&mut ready.store);
-        Some(ready)
+        let mut spare = self.0.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        spare.deadline.restart(timeout);
+        Guest::start_time_slice(&mut spare.store);
+        Some(spare)
     }
 
     pub(super) fn clear(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 
-    pub(super) fn is_there(&self) -> bool {
+    pub(super) fn is_present(&self) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 }

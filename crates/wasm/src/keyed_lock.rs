@@ -5,10 +5,12 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::OwnedMutexGuard;
 
+/// A set of mutexes that are created on demand and removed after their last use.
 #[derive(Debug, Default)]
 pub struct KeyedLock(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
 
 impl KeyedLock {
+    /// Waits until no other caller holds the lock for `key`.
     pub async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -21,6 +23,7 @@ impl KeyedLock {
                 lock
             }
         };
+
         lock.lock_owned().await
     }
 }
@@ -30,15 +33,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_same_name_waits_and_nothing_is_kept_of_those_that_are_over() {
-        let keyed = KeyedLock::default();
-        let first = keyed.lock("a").await;
-        let mut second = Box::pin(keyed.lock("a"));
+    async fn only_the_same_key_blocks_and_released_locks_are_removed() {
+        let locks = KeyedLock::default();
+        let first = locks.lock("a").await;
+        let mut second = Box::pin(locks.lock("a"));
         assert!(futures_util::poll!(&mut second).is_pending());
-        drop(keyed.lock("b").await);
+        drop(locks.lock("b").await);
         drop(first);
         drop(second.await);
-        drop(keyed.lock("c").await);
-        assert_eq!(keyed.0.lock().unwrap().len(), 1);
+        drop(locks.lock("c").await);
+        assert_eq!(locks.0.lock().unwrap().len(), 1);
     }
 }
