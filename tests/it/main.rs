@@ -1,6 +1,6 @@
 //! Every test of the whole system, in one binary.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 mod acceptance;
 mod announced_restart;

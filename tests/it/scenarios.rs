@@ -1,4 +1,4 @@
-//! The stories of `tests/scenarios`.
+//! Runs the scenario files in `tests/scenarios` in the simulator.
 
 use std::path::Path;
 
@@ -6,13 +6,13 @@ use expect_test::expect_file;
 use orca_tests::script;
 
 #[test]
-fn every_story_ends_as_written() {
+fn every_scenario_produces_its_recorded_output() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
-    let mut stories: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
-    stories.sort();
-    assert!(!stories.is_empty());
-    for story in stories {
-        let text = std::fs::read_to_string(&story).unwrap();
-        expect_file![story].assert_eq(&script::run(&text));
+    let mut scenarios: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
+    scenarios.sort();
+    assert!(!scenarios.is_empty());
+    for scenario in scenarios {
+        let text = std::fs::read_to_string(&scenario).unwrap();
+        expect_file![scenario].assert_eq(&script::run(&text));
     }
 }

@@ -2,16 +2,16 @@
 
 use orca_tests::sim::{autoscale, gpus, links, rollouts, run_seed};
 
-/// Seeds of the ordinary run, in slices so that a test runner can spread them over cores, and small enough for a busy
-/// machine to end each within the runner's time limit.
-const SLICE: u64 = 20;
+/// The seeds are split into several tests, so that a test runner can spread them over cores, and a busy machine can
+/// finish each within the runner's time limit.
+const SEEDS_PER_TEST: u64 = 20;
 
-macro_rules! slices {
+macro_rules! seed_tests {
     ($($name:ident: $number:literal,)*) => {
         $(
             #[test]
             fn $name() {
-                for seed in $number * SLICE..($number + 1) * SLICE {
+                for seed in $number * SEEDS_PER_TEST..($number + 1) * SEEDS_PER_TEST {
                     run_seed(seed);
                 }
             }
@@ -19,17 +19,17 @@ macro_rules! slices {
     };
 }
 
-slices! {
-    every_promise_holds_in_seeds_0_to_19: 0,
-    every_promise_holds_in_seeds_20_to_39: 1,
-    every_promise_holds_in_seeds_40_to_59: 2,
-    every_promise_holds_in_seeds_60_to_79: 3,
-    every_promise_holds_in_seeds_80_to_99: 4,
-    every_promise_holds_in_seeds_100_to_119: 5,
-    every_promise_holds_in_seeds_120_to_139: 6,
-    every_promise_holds_in_seeds_140_to_159: 7,
-    every_promise_holds_in_seeds_160_to_179: 8,
-    every_promise_holds_in_seeds_180_to_199: 9,
+seed_tests! {
+    every_invariant_holds_in_seeds_0_to_19: 0,
+    every_invariant_holds_in_seeds_20_to_39: 1,
+    every_invariant_holds_in_seeds_40_to_59: 2,
+    every_invariant_holds_in_seeds_60_to_79: 3,
+    every_invariant_holds_in_seeds_80_to_99: 4,
+    every_invariant_holds_in_seeds_100_to_119: 5,
+    every_invariant_holds_in_seeds_120_to_139: 6,
+    every_invariant_holds_in_seeds_140_to_159: 7,
+    every_invariant_holds_in_seeds_160_to_179: 8,
+    every_invariant_holds_in_seeds_180_to_199: 9,
 }
 
 /// Every third combination, which includes each strategy, phase and disturbance. `cargo xtask sim --workload rollouts` runs all.
@@ -64,7 +64,8 @@ fn a_tenfold_load_is_served_within_30_seconds_and_the_count_does_not_flap() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let (first, second) = (run_seed(42), run_seed(42));
+    let first = run_seed(42);
+    let second = run_seed(42);
     assert!(first.state == second.state);
-    assert_eq!(first.story, second.story);
+    assert_eq!(first.trace, second.trace);
 }

@@ -1,25 +1,26 @@
-//! Whole clusters for the tests: a real `orca server` in a directory of its own, the real command line, the real
-//! engine, and a load generator whose counts can be compared with the proxy's to the request. How to use it:
+//! Support for end-to-end tests: a real `orca server` in its own directory, the real command line, the real engine,
+//! and a load generator whose counts can be compared exactly with the proxy's. For example:
 //!
 //! ```text
 //! #[test]
 //! fn a_claim() {
 //!     requires_docker!();                        // only if it runs containers
-//!     let mut node = Node::start();              // founded, answers; `Node::with(Setup { .. })` for more
+//!     let mut node = Node::start();              // bootstrapped and healthy; `Node::with` takes settings
 //!     node.deploy(&container("web", "1", "")).succeeded();
 //!     let load = Load::start(node.target("web"), Rates::default());
 //!     let deployed = node.deploy(&container("web", "2", ""));
 //!     let tally = load.stop();
 //!     assert_eq!(deployed.code, 0, "{deployed}");
 //!     assert_eq!(tally.failed(), 0, "{tally}");
-//! }                                              // all processes, containers, networks and volumes are gone
+//! }                                              // all processes, containers, networks and volumes are removed
 //! ```
 //!
-//! Every node has an address of its own in 127.0.0.0/8 (so the usual ports are free) and a project name of its own
-//! (Docker's names carry no cluster): a service file without `project = …` gets that one; a test that needs another
-//! begins its name with that, or its containers stay behind. Nothing here sleeps but [`wait_until`] and [`wait_for`], which poll a
-//! condition and fail at their deadline, naming what was waited for. When a test fails, the logs of its servers are
-//! printed.
+//! Every node has its own address in 127.0.0.0/8, so the usual ports are free. It also has its own project name, because
+//! Docker's names do not include the cluster. A service file without `project = …` gets that name. A test that needs
+//! another project must use that name as a prefix, or its containers are not removed.
+//!
+//! Only [`wait_until`] and [`wait_for`] sleep. They poll a condition, and fail at their deadline with a description of
+//! it. When a test fails, the logs of its servers are printed.
 
 mod cluster;
 mod collector;
@@ -30,7 +31,7 @@ mod engine;
 mod load;
 mod network;
 mod node;
-mod ran;
+mod process;
 mod recorder;
 mod registry;
 mod terminal;
@@ -45,8 +46,8 @@ pub use dialog::Dialog;
 pub use docker::{container_ids, docker, started_at};
 pub use engine::Engine;
 pub use load::{Kind, Load, Outcome, Rates, Tally};
-pub use node::{Node, Setup, container, module, orca_binary, probe, request, signal};
-pub use ran::{Ran, Running};
+pub use node::{Answer, Node, Setup, container, module, orca_binary, probe, request, signal};
+pub use process::{Ran, Running};
 pub use recorder::Recorder;
 pub use registry::{PASSWORD_HASH, Registry};
 pub use terminal::Terminal;

@@ -8,18 +8,18 @@ use std::io::Write as _;
 use std::process::Command;
 
 /// The variable with the reason to skip Docker tests.
-const SKIP: &str = "ORCA_TEST_SKIP_DOCKER";
+const SKIP_VARIABLE: &str = "ORCA_TEST_SKIP_DOCKER";
 /// The variable that names the file to which each skipped test adds a line, for counting.
-const SKIPPED: &str = "ORCA_TEST_SKIPPED";
+const SKIPPED_FILE_VARIABLE: &str = "ORCA_TEST_SKIPPED";
 
 /// Whether the calling test must return immediately.
 pub fn is_skipped() -> bool {
-    skips(SKIP)
+    is_skipped_by(SKIP_VARIABLE)
 }
 
 /// Whether there is an engine. Unlike [`is_skipped`], this does not count the calling test as skipped.
 pub fn has_engine() -> bool {
-    std::env::var_os(SKIP).is_none()
+    std::env::var_os(SKIP_VARIABLE).is_none()
 }
 
 /// Removes the tags with which a cluster records its images. They would keep every test's images in the shared engine.
@@ -32,7 +32,7 @@ pub fn remove_image_tags(cluster: &str) {
 }
 
 /// Whether this variable holds a reason to skip the calling test. If so, prints the reason and counts the test.
-pub(crate) fn skips(variable: &str) -> bool {
+pub(crate) fn is_skipped_by(variable: &str) -> bool {
     std::env::var(variable).map(|reason| record_skip(&reason)).is_ok()
 }
 
@@ -41,7 +41,7 @@ pub fn record_skip(reason: &str) {
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("a test");
     eprintln!("{test} skipped: {reason}");
-    if let Ok(file) = std::env::var(SKIPPED) {
+    if let Ok(file) = std::env::var(SKIPPED_FILE_VARIABLE) {
         let mut file = OpenOptions::new().append(true).create(true).open(file).expect("xtask names a file of its own");
         writeln!(file, "{test}").expect("a line can be added to it");
     }

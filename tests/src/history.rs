@@ -46,6 +46,7 @@ impl History {
         let reads = || self.reads.iter().copied().filter(|read| !read.is_stale);
         let mut unassigned = self.writes.clone();
         unassigned.sort_by_key(|write| write.end.unwrap_or(Duration::MAX));
+
         let mut version = 0;
         loop {
             version += 1;
@@ -57,11 +58,13 @@ impl History {
             {
                 return Err(Violation::WentBackwards { earlier, later });
             }
+
             if let (Some(read), Some(&write)) = (before, unassigned.first())
                 && write.end.is_some_and(|end| end < read.start)
             {
                 return Err(Violation::MissedWrite { write, read });
             }
+
             let Some(read) = after else { return Ok(()) };
             let assigned = unassigned.iter().position(|write| write.start <= read.end);
             unassigned.remove(assigned.ok_or(Violation::UnexplainedVersion { read })?);
@@ -87,20 +90,23 @@ mod tests {
 
     /// The definition of linearizability: tries every order of the operations that respects real time.
     fn has_valid_order(writes: &[Write], reads: &[Read], version: u64) -> bool {
-        fn without<T: Clone>(all: &[T], index: usize) -> Vec<T> {
-            [&all[..index], &all[index + 1..]].concat()
+        fn without<T: Clone>(items: &[T], index: usize) -> Vec<T> {
+            [&items[..index], &items[index + 1..]].concat()
         }
+
         let ends = writes.iter().filter_map(|write| write.end).chain(reads.iter().map(|read| read.end));
         let Some(first_end) = ends.min() else { return true };
-        let write_next = |index: usize| {
+
+        let is_valid_with_write_first = (0..writes.len()).any(|index| {
             writes[index].start <= first_end && has_valid_order(&without(writes, index), reads, version + 1)
-        };
-        let read_next = |index: usize| {
-            reads[index].start <= first_end
-                && reads[index].version == version
-                && has_valid_order(writes, &without(reads, index), version)
-        };
-        (0..writes.len()).any(write_next) || (0..reads.len()).any(read_next)
+        });
+
+        is_valid_with_write_first
+            || (0..reads.len()).any(|index| {
+                reads[index].start <= first_end
+                    && reads[index].version == version
+                    && has_valid_order(writes, &without(reads, index), version)
+            })
     }
 
     #[test]
@@ -112,14 +118,16 @@ mod tests {
 
     #[test]
     fn an_acknowledged_write_must_be_visible_unless_the_read_is_stale() {
-        let (write, read) = (write(0, Some(1)), read(2, 3, 0));
+        let write = write(0, Some(1));
+        let read = read(2, 3, 0);
         assert_eq!(check(&[write], &[read]), Err(Violation::MissedWrite { write, read }));
         assert_eq!(check(&[write], &[Read { is_stale: true, ..read }]), Ok(()));
     }
 
     #[test]
     fn a_version_cannot_go_backwards() {
-        let (earlier, later) = (read(1, 2, 1), read(3, 4, 0));
+        let earlier = read(1, 2, 1);
+        let later = read(3, 4, 0);
         assert_eq!(check(&[write(0, None)], &[earlier, later]), Err(Violation::WentBackwards { earlier, later }));
     }
 
@@ -136,6 +144,7 @@ mod tests {
         let writes: Vec<Write> = acknowledged.chain((0..3).map(|start| write(start, None))).collect();
         let reads: Vec<Read> =
             periods().flat_map(|(start, end)| (0..4).map(move |version| read(start, end, version))).collect();
+
         for writes in pairs(&writes) {
             for reads in pairs(&reads) {
                 assert_eq!(check(&writes, &reads).is_ok(), has_valid_order(&writes, &reads, 0), "{writes:?} {reads:?}");
@@ -143,7 +152,7 @@ mod tests {
         }
     }
 
-    fn pairs<T: Copy>(all: &[T]) -> Vec<[T; 2]> {
-        all.iter().flat_map(|first| all.iter().map(move |second| [*first, *second])).collect()
+    fn pairs<T: Copy>(items: &[T]) -> Vec<[T; 2]> {
+        items.iter().flat_map(|first| items.iter().map(move |second| [*first, *second])).collect()
     }
 }

@@ -7,7 +7,7 @@ use std::process::{Child, Command};
 
 use tempfile::TempDir;
 
-use crate::pebble::{end, free_ports, own_loopback, run, until_open};
+use crate::pebble::{free_ports, kill_and_wait, process_loopback_address, spawn_logged, wait_until_listening};
 
 pub const KEY_NAME: &str = "orca-acme";
 /// The HMAC-SHA256 key, in base64.
@@ -24,21 +24,21 @@ pub struct Knot {
 impl Knot {
     /// Serves a zone in which every name resolves to `target`.
     pub fn start(zone: &str, target: Ipv4Addr) -> Knot {
-        Knot::start_at(own_loopback(), zone, target)
+        Knot::start_at(process_loopback_address(), zone, target)
     }
 
     /// Listens on this address of the host, for clients on test machines.
-    pub fn start_at(home: Ipv4Addr, zone: &str, target: Ipv4Addr) -> Knot {
+    pub fn start_at(listen_ip: Ipv4Addr, zone: &str, target: Ipv4Addr) -> Knot {
         let directory = tempfile::tempdir().expect("a temporary directory can be created");
-        let [port] = free_ports(home);
+        let [port] = free_ports(listen_ip);
         let root = directory.path().display().to_string();
         let records = format!(
-            "$ORIGIN {zone}.\n$TTL 60\n@ SOA ns admin 1 60 60 600 1\n@ NS ns\nns A {home}\n@ A {target}\n* A {target}\n"
+            "$ORIGIN {zone}.\n$TTL 60\n@ SOA ns admin 1 60 60 600 1\n@ NS ns\nns A {listen_ip}\n@ A {target}\n* A {target}\n"
         );
         let config = format!(
             r#"server:
     rundir: "{root}"
-    listen: {home}@{port}
+    listen: {listen_ip}@{port}
     udp-workers: 1
     tcp-workers: 1
     background-workers: 1
@@ -64,13 +64,15 @@ zone:
         for (name, text) in [("zone", records), ("knot.conf", config)] {
             fs::write(directory.path().join(name), text).expect("a file can be written");
         }
+
         // An ordinary user's PATH may lack the directory.
         let program = if Path::new("/usr/sbin/knotd").exists() { "/usr/sbin/knotd" } else { "knotd" };
         let mut command = Command::new(program);
         command.arg("--config").arg(directory.path().join("knot.conf"));
-        let process = run(&mut command, &directory.path().join("knot.log"));
-        let knot = Knot { zone: zone.to_owned(), address: (home, port).into(), directory, process };
-        until_open(home, port);
+
+        let process = spawn_logged(&mut command, &directory.path().join("knot.log"));
+        let knot = Knot { zone: zone.to_owned(), address: (listen_ip, port).into(), directory, process };
+        wait_until_listening(listen_ip, port);
         knot
     }
 
@@ -90,7 +92,7 @@ zone:
 
 impl Drop for Knot {
     fn drop(&mut self) {
-        end(&mut self.process);
+        kill_and_wait(&mut self.process);
         if std::thread::panicking() {
             eprintln!("{}", fs::read_to_string(self.directory.path().join("knot.log")).unwrap_or_default());
         }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::{reach, resolver, sys};
 
-/// How long [`size`] waits for the terminal to change.
+/// How long [`watch_terminal_size`] waits for the terminal to change.
 const RESIZE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 pub fn run(name: &str, arguments: &[String]) -> ExitCode {
@@ -23,26 +23,26 @@ pub fn run(name: &str, arguments: &[String]) -> ExitCode {
         },
         "exit" => {
             let code = arguments.first().and_then(|code| code.parse().ok()).unwrap_or(1);
-            let said = arguments.get(1).map_or_else(|| format!("exit {code}"), String::clone);
-            sys::print(format!("{said}\n").as_bytes());
+            let message = arguments.get(1).map_or_else(|| format!("exit {code}"), String::clone);
+            sys::print(format!("{message}\n").as_bytes());
             return ExitCode::from(code);
         }
         "quit" => return ExitCode::from(arguments.first().and_then(|code| code.parse::<u8>().ok()).unwrap_or(1)),
-        "sleep" => {
-            thread::sleep(Duration::from_millis(arguments.first().and_then(|ms| ms.parse().ok()).unwrap_or(1000)))
-        }
-        "bytes" => return bytes(arguments),
-        "write" => return write(arguments),
-        "step" => return step(arguments),
+        "sleep" => thread::sleep(Duration::from_millis(
+            arguments.first().and_then(|millis| millis.parse().ok()).unwrap_or(1000),
+        )),
+        "bytes" => return print_bytes(arguments),
+        "write" => return write_line(arguments),
+        "step" => return write_sequence(arguments),
         "raise" => {
             sys::raise(arguments.first().and_then(|number| number.parse().ok()).unwrap_or(11));
         }
         "spin" => loop {
             std::hint::spin_loop();
         },
-        "size" => size(),
+        "size" => watch_terminal_size(),
         "fetch" => return fetch(arguments),
-        "talk" => return talk(arguments),
+        "talk" => return fetch_repeatedly(arguments),
         "reach" => reach::run(arguments),
         "datagrams" => {
             let [host] = arguments else { return ExitCode::from(2) };
@@ -68,25 +68,27 @@ pub fn run(name: &str, arguments: &[String]) -> ExitCode {
             return ExitCode::from(2);
         }
     }
+
     ExitCode::SUCCESS
 }
 
 /// `bytes COUNT [MILLISECONDS]`: writes COUNT bytes to standard output; the byte at offset N is N modulo 251. After the
 /// pause, writes `done` without a newline to standard error.
-fn bytes(arguments: &[String]) -> ExitCode {
+fn print_bytes(arguments: &[String]) -> ExitCode {
     let number = |index: usize| arguments.get(index).and_then(|number| number.parse::<u64>().ok());
     let Some(count) = number(0) else { return ExitCode::from(2) };
     let block: Vec<u8> = (0..251).cycle().take(251 * 256).collect();
     for offset in (0..count).step_by(block.len()) {
         sys::print(&block[..(count - offset).min(block.len() as u64) as usize]);
     }
+
     thread::sleep(Duration::from_millis(number(1).unwrap_or(0)));
     eprint!("done");
     ExitCode::SUCCESS
 }
 
 /// `write PATH`: writes a line to the file. Fails with the system's error message, as most programs do.
-fn write(arguments: &[String]) -> ExitCode {
+fn write_line(arguments: &[String]) -> ExitCode {
     let [path] = arguments else { return ExitCode::from(2) };
     match std::fs::write(path, "a line\n") {
         Ok(()) => ExitCode::SUCCESS,
@@ -98,10 +100,10 @@ fn write(arguments: &[String]) -> ExitCode {
 }
 
 /// `step DIRECTORY`: writes numbers to the files `a` and `z`, each to `a` first, until terminated.
-fn step(arguments: &[String]) -> ExitCode {
+fn write_sequence(arguments: &[String]) -> ExitCode {
     let [directory] = arguments else { return ExitCode::from(2) };
-    let stepped = ["a", "z"].map(|name| std::fs::File::create(format!("{directory}/{name}")));
-    let [Ok(first), Ok(last)] = stepped else { return ExitCode::FAILURE };
+    let files = ["a", "z"].map(|name| std::fs::File::create(format!("{directory}/{name}")));
+    let [Ok(first), Ok(last)] = files else { return ExitCode::FAILURE };
     for number in 0_u64.. {
         let number = format!("{number:020}");
         if [&first, &last].iter().any(|file| file.write_all_at(number.as_bytes(), 0).is_err()) {
@@ -109,21 +111,23 @@ fn step(arguments: &[String]) -> ExitCode {
         }
         thread::sleep(Duration::from_micros(100));
     }
+
     ExitCode::SUCCESS
 }
 
 /// `fetch HOST:PORT PATH`: prints the body of the HTTP response.
 fn fetch(arguments: &[String]) -> ExitCode {
     let [host, path] = arguments else { return ExitCode::from(2) };
-    let answer = TcpStream::connect(host).and_then(|mut stream| {
+    let response = TcpStream::connect(host).and_then(|mut stream| {
         write!(stream, "GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n")?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).map(|_| answer)
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).map(|_| response)
     });
-    match answer {
-        Ok(answer) => {
-            let end = answer.windows(4).position(|window| window == b"\r\n\r\n").map_or(0, |at| at + 4);
-            sys::print(&answer[end..]);
+
+    match response {
+        Ok(response) => {
+            let end = response.windows(4).position(|window| window == b"\r\n\r\n").map_or(0, |offset| offset + 4);
+            sys::print(&response[end..]);
             ExitCode::SUCCESS
         }
         Err(error) => {
@@ -134,30 +138,34 @@ fn fetch(arguments: &[String]) -> ExitCode {
 }
 
 /// `talk HOST:PORT`: prints the peer, then the response body for each path on standard input, all over one connection.
-fn talk(arguments: &[String]) -> ExitCode {
+fn fetch_repeatedly(arguments: &[String]) -> ExitCode {
     let [host] = arguments else { return ExitCode::from(2) };
-    let talked = TcpStream::connect(host).and_then(|stream| {
+    let result = TcpStream::connect(host).and_then(|stream| {
         sys::print(format!("{}\n", stream.peer_addr()?).as_bytes());
-        let mut answers = BufReader::new(&stream);
+        let mut responses = BufReader::new(&stream);
         for path in io::stdin().lines() {
             write!(&stream, "GET {} HTTP/1.1\r\nhost: {host}\r\n\r\n", path?)?;
-            let (mut line, mut length) = (String::new(), 0);
+            let mut line = String::new();
+            let mut length = 0;
             while line != "\r\n" {
                 line.clear();
-                if answers.read_line(&mut line)? == 0 {
+                if responses.read_line(&mut line)? == 0 {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }
                 if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
                     length = value.trim().parse().map_err(io::Error::other)?;
                 }
             }
+
             let mut body = vec![0; length];
-            answers.read_exact(&mut body)?;
+            responses.read_exact(&mut body)?;
             sys::print(&body);
         }
+
         Ok(())
     });
-    match talked {
+
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             sys::print(format!("{host}: {error}\n").as_bytes());
@@ -175,21 +183,23 @@ fn cat() {
 }
 
 /// Prints the size (`80x24`), prints it again after a resize, and exits. Prints `no terminal` if there is none.
-fn size() {
+fn watch_terminal_size() {
     if !io::stdin().is_terminal() {
         return sys::print(b"no terminal\n");
     }
+
     let deadline = Instant::now() + RESIZE_WAIT_MAX;
     // Docker 20.10 can set the size only after the start.
     while sys::terminal_size().is_none_or(|size| size == (0, 0)) && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(5));
     }
+
     let first = sys::terminal_size();
     print_size(first);
     while Instant::now() < deadline {
-        let now = sys::terminal_size();
-        if now != first {
-            return print_size(now);
+        let current = sys::terminal_size();
+        if current != first {
+            return print_size(current);
         }
         thread::sleep(Duration::from_millis(5));
     }

@@ -27,7 +27,7 @@ pub struct Response {
 }
 
 enum Body {
-    Whole(Vec<u8>),
+    Fixed(Vec<u8>),
     TwoLengths,
     Stream { count: u64, pause: Duration },
 }
@@ -40,11 +40,11 @@ impl<'a> Reader<'a> {
     }
 
     /// Waits for the first byte of a request; false when the client has closed.
-    pub fn wait(&mut self) -> io::Result<bool> {
+    pub fn wait_for_request(&mut self) -> io::Result<bool> {
         Ok(!self.0.fill_buf()?.is_empty())
     }
 
-    pub fn request(&mut self) -> io::Result<Option<Request>> {
+    pub fn read_request(&mut self) -> io::Result<Option<Request>> {
         let mut head = String::new();
         loop {
             let before = head.len();
@@ -54,42 +54,47 @@ impl<'a> Reader<'a> {
             if head.len() > HEAD_LENGTH_MAX {
                 return Err(io::Error::other("the head of the request is too long"));
             }
+
             if matches!(&head[before..], "\r\n" | "\n") {
                 break;
             }
         }
+
         let mut words = head.lines().next().unwrap_or_default().split(' ');
         let method = words.next().unwrap_or_default().to_owned();
         let target = words.next().unwrap_or_default();
-        let old = words.next() == Some("HTTP/1.0");
+        let is_http_1_0 = words.next() == Some("HTTP/1.0");
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let (path, query) = (path.to_owned(), query.to_owned());
+        let path = path.to_owned();
+        let query = query.to_owned();
 
-        if field(&head, "expect").is_some_and(|v| v.eq_ignore_ascii_case("100-continue")) {
+        if field(&head, "expect").is_some_and(|value| value.eq_ignore_ascii_case("100-continue")) {
             self.0.get_mut().write_all(b"HTTP/1.1 100 Continue\r\n\r\n")?;
         }
-        let chunked = field(&head, "transfer-encoding").is_some_and(|v| v.eq_ignore_ascii_case("chunked"));
-        let body = if chunked { self.chunks()? } else { self.bytes(&head)? };
+
+        let chunked = field(&head, "transfer-encoding").is_some_and(|value| value.eq_ignore_ascii_case("chunked"));
+        let body = if chunked { self.read_chunked_body()? } else { self.read_sized_body(&head)? };
         let connection = field(&head, "connection").unwrap_or_default().to_ascii_lowercase();
-        let wants_close = if old { connection != "keep-alive" } else { connection == "close" };
+        let wants_close = if is_http_1_0 { connection != "keep-alive" } else { connection == "close" };
         Ok(Some(Request { method, path, query, head, body, wants_close }))
     }
 
-    fn bytes(&mut self, head: &str) -> io::Result<Vec<u8>> {
-        let length = field(head, "content-length").and_then(|v| v.parse().ok()).unwrap_or(0);
-        self.exactly(length)
+    fn read_sized_body(&mut self, head: &str) -> io::Result<Vec<u8>> {
+        let length = field(head, "content-length").and_then(|value| value.parse().ok()).unwrap_or(0);
+        self.read_bytes(length)
     }
 
-    fn chunks(&mut self) -> io::Result<Vec<u8>> {
+    fn read_chunked_body(&mut self) -> io::Result<Vec<u8>> {
         let mut body = Vec::new();
         loop {
             let mut line = String::new();
             self.0.read_line(&mut line)?;
             let size = line.trim().split(';').next().unwrap_or_default();
             let size = u64::from_str_radix(size, 16).map_err(io::Error::other)?;
-            body.extend(self.exactly(size)?);
+            body.extend(self.read_bytes(size)?);
             line.clear();
             self.0.read_line(&mut line)?;
+
             if size == 0 {
                 return Ok(body);
             }
@@ -97,7 +102,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads exactly `length` bytes.
-    pub fn exactly(&mut self, length: u64) -> io::Result<Vec<u8>> {
+    pub fn read_bytes(&mut self, length: u64) -> io::Result<Vec<u8>> {
         if length > BODY_LENGTH_MAX {
             return Err(io::Error::other("the body is too long"));
         }
@@ -121,7 +126,7 @@ impl Response {
     }
 
     pub fn bytes(status: u16, bytes: Vec<u8>) -> Response {
-        Response { status, body: Body::Whole(bytes) }
+        Response { status, body: Body::Fixed(bytes) }
     }
 
     pub fn stream(count: u64, pause: Duration) -> Response {
@@ -133,8 +138,8 @@ impl Response {
         Response { status: 200, body: Body::TwoLengths }
     }
 
-    /// 404 for `None`.
-    pub fn maybe(bytes: Option<Vec<u8>>) -> Response {
+    /// A response with these bytes, or with status 404 for `None`.
+    pub fn bytes_or_not_found(bytes: Option<Vec<u8>>) -> Response {
         match bytes {
             Some(bytes) => Response::bytes(200, bytes),
             None => Response::text(404, "absent\n"),
@@ -142,10 +147,11 @@ impl Response {
     }
 
     pub fn write(self, mut stream: &TcpStream, close: bool, head_only: bool) -> io::Result<()> {
-        let mut head = format!("HTTP/1.1 {} {}\r\ncontent-type: text/plain\r\n", self.status, reason(self.status));
+        let mut head =
+            format!("HTTP/1.1 {} {}\r\ncontent-type: text/plain\r\n", self.status, reason_phrase(self.status));
         head.push_str(if close { "connection: close\r\n" } else { "connection: keep-alive\r\n" });
         match self.body {
-            Body::Whole(body) => {
+            Body::Fixed(body) => {
                 head.push_str(&format!("content-length: {}\r\n\r\n", body.len()));
                 let mut bytes = head.into_bytes();
                 if !head_only {
@@ -170,7 +176,7 @@ impl Response {
     }
 }
 
-fn reason(status: u16) -> &'static str {
+fn reason_phrase(status: u16) -> &'static str {
     match status {
         200 => "OK",
         302 => "Found",

@@ -2,7 +2,7 @@
 //! into an otherwise empty image.
 //!
 //! Without arguments it serves HTTP/1.1 on `BIND:PORT`, with one thread per connection. `PATHS` lists its endpoints and
-//! `VARIABLES` its settings. With an argument it is a command to exec inside the container: see [`command`].
+//! [`Variables`] its settings. With an argument it is a command to exec inside the container: see [`command`].
 
 mod command;
 mod http;
@@ -68,31 +68,33 @@ struct Server {
     ready: AtomicBool,
     draining: AtomicBool,
     connections: Mutex<HashMap<u64, Connection>>,
-    gone: Condvar,
-    next: AtomicU64,
-    said: AtomicU64,
+    connection_closed: Condvar,
+    next_connection_id: AtomicU64,
+    lines_printed: AtomicU64,
 }
 
 struct Connection {
     stream: TcpStream,
-    use_: Use,
+    state: ConnectionState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Use {
+enum ConnectionState {
     Idle,
     Request,
     WebSocket,
 }
 
 fn main() -> ExitCode {
-    // The log of another application, for tests of the diagnosis.
+    // These variables imitate the log of another application, for tests of the diagnosis.
     sys::print(env::var("STDOUT_AT_START").unwrap_or_default().as_bytes());
     eprint!("{}", env::var("STDERR_AT_START").unwrap_or_default());
+
     let arguments: Vec<String> = env::args().skip(1).collect();
     if let Some((name, rest)) = arguments.split_first() {
         return command::run(name, rest);
     }
+
     match serve(&Variables::read()) {
         Ok(code) => code,
         Err(error) => {
@@ -104,18 +106,25 @@ fn main() -> ExitCode {
 
 impl Variables {
     fn read() -> Variables {
-        let text = |name: &str| env::var(name).ok().filter(|v| !v.is_empty());
-        let number = |name: &str| text(name).and_then(|v| v.parse::<u64>().ok());
         Variables {
-            version: text("VERSION").unwrap_or_else(|| "0".to_owned()),
-            bind: text("BIND").unwrap_or_else(|| "0.0.0.0".to_owned()),
-            port: number("PORT").and_then(|n| u16::try_from(n).ok()).unwrap_or(8080),
-            extra_port: number("EXTRA_PORT").and_then(|n| u16::try_from(n).ok()),
-            start_delay: Duration::from_millis(number("START_DELAY_MS").unwrap_or(0)),
-            exit_at_start: number("EXIT_AT_START").and_then(|n| u8::try_from(n).ok()),
-            ignore_sigterm: text("IGNORE_SIGTERM").is_some_and(|v| v != "0"),
+            version: variable("VERSION").unwrap_or_else(|| "0".to_owned()),
+            bind: variable("BIND").unwrap_or_else(|| "0.0.0.0".to_owned()),
+            port: numeric_variable("PORT").and_then(|value| u16::try_from(value).ok()).unwrap_or(8080),
+            extra_port: numeric_variable("EXTRA_PORT").and_then(|value| u16::try_from(value).ok()),
+            start_delay: Duration::from_millis(numeric_variable("START_DELAY_MS").unwrap_or(0)),
+            exit_at_start: numeric_variable("EXIT_AT_START").and_then(|value| u8::try_from(value).ok()),
+            ignore_sigterm: variable("IGNORE_SIGTERM").is_some_and(|value| value != "0"),
         }
     }
+}
+
+fn numeric_variable(name: &str) -> Option<u64> {
+    variable(name).and_then(|value| value.parse::<u64>().ok())
+}
+
+/// The value of an environment variable, unless it is empty.
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 fn serve(variables: &Variables) -> io::Result<ExitCode> {
@@ -124,6 +133,7 @@ fn serve(variables: &Variables) -> io::Result<ExitCode> {
         log(&format!("fatal: told to exit with {code} at start"));
         return Ok(ExitCode::from(code));
     }
+
     thread::sleep(variables.start_delay);
 
     let listener = TcpListener::bind((variables.bind.as_str(), variables.port))?;
@@ -133,18 +143,21 @@ fn serve(variables: &Variables) -> io::Result<ExitCode> {
         ready: AtomicBool::new(true),
         draining: AtomicBool::new(false),
         connections: Mutex::default(),
-        gone: Condvar::new(),
-        next: AtomicU64::new(0),
-        said: AtomicU64::new(0),
+        connection_closed: Condvar::new(),
+        next_connection_id: AtomicU64::new(0),
+        lines_printed: AtomicU64::new(0),
     });
     let accepting = Arc::clone(&server);
+
     let address = listener.local_addr()?;
-    thread::spawn(move || accept(&accepting, listener));
+    thread::spawn(move || accept_connections(&accepting, listener));
     if let Some(extra_port) = variables.extra_port {
-        let (accepting, listener) = (Arc::clone(&server), TcpListener::bind((address.ip(), extra_port))?);
-        thread::spawn(move || accept(&accepting, listener));
+        let accepting = Arc::clone(&server);
+        let listener = TcpListener::bind((address.ip(), extra_port))?;
+        thread::spawn(move || accept_connections(&accepting, listener));
         for port in [address.port(), extra_port] {
-            let (socket, version) = (UdpSocket::bind((address.ip(), port))?, variables.version.clone());
+            let socket = UdpSocket::bind((address.ip(), port))?;
+            let version = variables.version.clone();
             thread::spawn(move || reach::serve_datagrams(&socket, &version));
         }
     }
@@ -155,24 +168,27 @@ fn serve(variables: &Variables) -> io::Result<ExitCode> {
             break;
         }
     }
+
     server.draining.store(true, Ordering::SeqCst);
     // Wakes the accepting thread, which closes its socket so that later clients are refused instead of left waiting.
     drop(TcpStream::connect((address.ip(), address.port())));
+
     let unfinished = server.drain();
     log(&format!("stopped, {unfinished} connections unfinished"));
     Ok(ExitCode::SUCCESS)
 }
 
-fn accept(server: &Arc<Server>, listener: TcpListener) {
+fn accept_connections(server: &Arc<Server>, listener: TcpListener) {
     for stream in listener.incoming() {
         if server.draining.load(Ordering::SeqCst) {
             return;
         }
+
         let Ok(stream) = stream else { continue };
         let server = Arc::clone(server);
         thread::spawn(move || {
             // An error means that the client disconnected.
-            drop(server.connection(stream));
+            drop(server.serve_connection(stream));
         });
     }
 }
@@ -182,52 +198,57 @@ impl Server {
         self.connections.lock().expect("no thread panics while it holds the connections")
     }
 
-    fn connection(&self, stream: TcpStream) -> io::Result<()> {
+    fn serve_connection(&self, stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let kept = Connection { stream: stream.try_clone()?, use_: Use::Idle };
-        self.connections().insert(id, kept);
-        let result = self.requests(id, &stream);
+        let id = self.next_connection_id.fetch_add(1, Ordering::Relaxed);
+        let connection = Connection { stream: stream.try_clone()?, state: ConnectionState::Idle };
+        self.connections().insert(id, connection);
+        let result = self.serve_requests(id, &stream);
         self.connections().remove(&id);
-        self.gone.notify_all();
+        self.connection_closed.notify_all();
         result
     }
 
-    fn requests(&self, id: u64, stream: &TcpStream) -> io::Result<()> {
+    fn serve_requests(&self, id: u64, stream: &TcpStream) -> io::Result<()> {
         let mut reader = http::Reader::new(stream);
         loop {
-            if !reader.wait()? || !self.begin(id, Use::Request) {
+            if !reader.wait_for_request()? || !self.set_state(id, ConnectionState::Request) {
                 return Ok(());
             }
-            let Some(request) = reader.request()? else { return Ok(()) };
+
+            let Some(request) = reader.read_request()? else { return Ok(()) };
             if request.path == "/ws" {
-                self.begin(id, Use::WebSocket);
+                self.set_state(id, ConnectionState::WebSocket);
                 return websocket::serve(stream, &mut reader, &request);
             }
-            let last = request.wants_close;
+
+            let wants_close = request.wants_close;
             let response = match request.path.as_str() {
                 "/peer" => Response::text(200, format!("{}\n", stream.peer_addr()?.ip())),
                 "/source" => Response::text(200, format!("{} {}\n", self.version, stream.peer_addr()?.ip())),
-                _ => self.answer(&request),
+                _ => self.respond(&request),
             };
-            let close = last || self.draining.load(Ordering::SeqCst);
+
+            let close = wants_close || self.draining.load(Ordering::SeqCst);
             response.write(stream, close, request.method == "HEAD")?;
-            if close || !self.begin(id, Use::Idle) {
+            if close || !self.set_state(id, ConnectionState::Idle) {
                 return Ok(());
             }
         }
     }
 
-    /// Whether the connection may continue in this state. An idle one may not once the server drains.
-    fn begin(&self, id: u64, use_: Use) -> bool {
+    /// Sets the state of a connection, and returns whether it may continue. An idle one may not once the server drains.
+    fn set_state(&self, id: u64, state: ConnectionState) -> bool {
         let mut connections = self.connections();
-        if use_ == Use::Idle && self.draining.load(Ordering::SeqCst) {
+        if state == ConnectionState::Idle && self.draining.load(Ordering::SeqCst) {
             return false;
         }
+
         match connections.get_mut(&id) {
-            Some(connection) => connection.use_ = use_,
+            Some(connection) => connection.state = state,
             None => return false,
         }
+
         true
     }
 
@@ -237,25 +258,28 @@ impl Server {
         let deadline = Instant::now() + DRAIN_MAX;
         let mut connections = self.connections();
         for connection in connections.values() {
-            // One that is already closed needs nothing.
-            match connection.use_ {
-                Use::Idle => drop(connection.stream.shutdown(Shutdown::Both)),
-                Use::WebSocket => drop(websocket::going_away(&connection.stream)),
-                Use::Request => {}
+            // An error means that the connection is already closed.
+            match connection.state {
+                ConnectionState::Idle => drop(connection.stream.shutdown(Shutdown::Both)),
+                ConnectionState::WebSocket => drop(websocket::send_going_away(&connection.stream)),
+                ConnectionState::Request => {}
             }
         }
+
         while !connections.is_empty() {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 break;
             }
-            connections = self.gone.wait_timeout(connections, left).expect("as in `connections`").0;
+            connections = self.connection_closed.wait_timeout(connections, remaining).expect("as in `connections`").0;
         }
+
         connections.len()
     }
 
-    fn answer(&self, request: &Request) -> Response {
-        let number = |default: u64| request.query.parse::<u64>().unwrap_or(default);
+    fn respond(&self, request: &Request) -> Response {
+        let number_or = |default: u64| request.query.parse::<u64>().unwrap_or(default);
+
         match request.path.as_str() {
             "/" => Response::text(200, format!("hello from version {}\n", self.version)),
             "/healthz" if self.ready.load(Ordering::SeqCst) => Response::text(200, "ok\n"),
@@ -263,16 +287,16 @@ impl Server {
             "/ready" => self.set_ready(true),
             "/unready" => self.set_ready(false),
             "/version" => Response::text(200, format!("{}\n", self.version)),
-            "/env" => Response::maybe(env::var(&request.query).ok().map(String::into_bytes)),
-            "/file" => Response::maybe(std::fs::read(&request.query).ok()),
+            "/env" => Response::bytes_or_not_found(env::var(&request.query).ok().map(String::into_bytes)),
+            "/file" => Response::bytes_or_not_found(std::fs::read(&request.query).ok()),
             "/headers" => Response::text(200, request.head.clone()),
             "/echo" => Response::bytes(200, request.body.clone()),
             "/slow" => {
-                thread::sleep(Duration::from_millis(number(1000)));
+                thread::sleep(Duration::from_millis(number_or(1000)));
                 Response::text(200, "slow\n")
             }
             "/big" => {
-                let size = usize::try_from(number(1024).min(1 << 20)).unwrap_or(0) << 10;
+                let size = usize::try_from(number_or(1024).min(1 << 20)).unwrap_or(0) << 10;
                 Response::bytes(200, vec![b'x'; size])
             }
             "/stream" => {
@@ -283,13 +307,13 @@ impl Server {
                 let (count, bytes) = request.query.split_once(',').unwrap_or((&request.query, "0"));
                 Response::text(
                     200,
-                    format!("said {}\n", self.say(count.parse().unwrap_or(1), bytes.parse().unwrap_or(0))),
+                    format!("said {}\n", self.print_lines(count.parse().unwrap_or(1), bytes.parse().unwrap_or(0))),
                 )
             }
             "/two-lengths" => Response::two_lengths(),
-            "/status" => Response::text(u16::try_from(number(200)).unwrap_or(200), "as asked\n"),
+            "/status" => Response::text(u16::try_from(number_or(200)).unwrap_or(200), "as asked\n"),
             "/exit" => {
-                let code = i32::try_from(number(1)).unwrap_or(1);
+                let code = i32::try_from(number_or(1)).unwrap_or(1);
                 log(&format!("told to exit with {code}"));
                 std::process::exit(code)
             }
@@ -304,7 +328,7 @@ impl Server {
                 log("told to crash");
                 std::process::abort()
             }
-            "/eat" => Response::text(200, format!("ate {} MiB\n", eat(number(u64::MAX)))),
+            "/eat" => Response::text(200, format!("ate {} MiB\n", allocate_memory(number_or(u64::MAX)))),
             "/hang" => loop {
                 thread::park();
             },
@@ -312,9 +336,9 @@ impl Server {
         }
     }
 
-    /// Returns the total number of lines so far. They are numbered from 1.
-    fn say(&self, count: u64, bytes: usize) -> u64 {
-        let first = self.said.fetch_add(count, Ordering::SeqCst) + 1;
+    /// Prints lines that are numbered from 1 across all calls, and returns the total number of lines so far.
+    fn print_lines(&self, count: u64, bytes: usize) -> u64 {
+        let first = self.lines_printed.fetch_add(count, Ordering::SeqCst) + 1;
         for number in first..first + count {
             sys::print(format!("{:x<bytes$}\n", format!("line {number} ")).as_bytes());
         }
@@ -329,7 +353,7 @@ impl Server {
 }
 
 /// Allocates this many MiB and never frees them.
-fn eat(mebibytes: u64) -> u64 {
+fn allocate_memory(mebibytes: u64) -> u64 {
     log("told to eat memory");
     for _ in 0..mebibytes {
         let mut block = vec![0u8; 1 << 20];

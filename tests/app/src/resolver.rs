@@ -37,6 +37,7 @@ fn respond(query: &[u8]) -> Option<(Vec<u8>, Duration)> {
     let exists = name.eq_ignore_ascii_case(SLOW_NAME);
     let (code, delay) = if exists { (0, DELAY) } else { (NAME_ERROR, Duration::ZERO) };
     let record: &[u8] = if exists && kind == ADDRESS_QUERY { RECORD } else { &[] };
+
     // An authoritative response with recursion, one question and at most one record.
     let header = [header[0], header[1], 0x85, 0x80 | code, 0, 1, 0, u8::from(!record.is_empty()), 0, 0, 0, 0];
     Some(([header.as_slice(), name, kind, record].concat(), delay))

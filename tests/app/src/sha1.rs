@@ -6,6 +6,7 @@ pub fn sha1(message: &[u8]) -> [u8; 20] {
     while padded.len() % 64 != 56 {
         padded.push(0);
     }
+
     padded.extend((message.len() as u64 * 8).to_be_bytes());
 
     let mut state: [u32; 5] = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476, 0xc3d2_e1f0];
@@ -14,9 +15,11 @@ pub fn sha1(message: &[u8]) -> [u8; 20] {
         for (word, bytes) in words.iter_mut().zip(block.chunks(4)) {
             *word = bytes.iter().fold(0, |word, byte| word << 8 | u32::from(*byte));
         }
+
         for i in 16..80 {
             words[i] = (words[i - 3] ^ words[i - 8] ^ words[i - 14] ^ words[i - 16]).rotate_left(1);
         }
+
         let [mut a, mut b, mut c, mut d, mut e] = state;
         for (i, word) in words.iter().enumerate() {
             let (mixed, constant) = match i {
@@ -28,10 +31,12 @@ pub fn sha1(message: &[u8]) -> [u8; 20] {
             let next = a.rotate_left(5).wrapping_add(mixed).wrapping_add(e).wrapping_add(constant).wrapping_add(*word);
             (e, d, c, b, a) = (d, c, b.rotate_left(30), a, next);
         }
+
         for (part, value) in state.iter_mut().zip([a, b, c, d, e]) {
             *part = part.wrapping_add(value);
         }
     }
+
     let mut digest = [0; 20];
     for (bytes, part) in digest.chunks_mut(4).zip(state) {
         bytes.copy_from_slice(&part.to_be_bytes());

@@ -24,7 +24,7 @@ unsafe extern "C" {
 extern "C" fn on_signal(number: i32) {
     let byte = number as u8;
     // SAFETY: write(2) is safe in a signal handler, the pointer is to one live byte, and the descriptor is a pipe
-    // that is never closed. A full pipe has told its reader enough already, so the result does not matter.
+    // that is never closed. A full pipe already holds a signal for its reader, so the result does not matter.
     unsafe { write(WRITER.load(Ordering::SeqCst), &raw const byte, 1) };
 }
 
@@ -36,10 +36,10 @@ pub fn signals() -> io::Result<impl Iterator<Item = u8>> {
         // SAFETY: `on_signal` is an `extern "C"` function that does only what a signal handler may do.
         unsafe { signal(number, on_signal) };
     }
-    Ok(std::iter::from_fn(move || next(&mut reader)))
+    Ok(std::iter::from_fn(move || read_signal(&mut reader)))
 }
 
-fn next(reader: &mut PipeReader) -> Option<u8> {
+fn read_signal(reader: &mut PipeReader) -> Option<u8> {
     let mut byte = [0];
     loop {
         match reader.read_exact(&mut byte) {
@@ -54,7 +54,7 @@ fn next(reader: &mut PipeReader) -> Option<u8> {
 /// through.
 pub fn raise(number: i32) {
     for _ in 0..2 {
-        // SAFETY: raise(3) takes any number, and only handlers installed here, by std or by the system answer to it.
+        // SAFETY: raise(3) takes any number, and only handlers installed here, by std or by the system respond to it.
         unsafe { raise_signal(number) };
     }
 }

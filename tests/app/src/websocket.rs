@@ -18,36 +18,39 @@ pub fn serve(mut stream: &TcpStream, reader: &mut Reader<'_>, request: &Request)
             b"HTTP/1.1 426 Upgrade Required\r\nupgrade: websocket\r\ncontent-length: 0\r\nconnection: close\r\n\r\n",
         );
     };
+
     let accept = base64(&sha1(format!("{key}{MAGIC}").as_bytes()));
     let head = "HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\n";
     stream.write_all(format!("{head}sec-websocket-accept: {accept}\r\n\r\n").as_bytes())?;
     loop {
-        let start = reader.exactly(2)?;
-        let (first, opcode) = (start[0], start[0] & 0x0f);
-        let length = match start[1] & 0x7f {
-            126 => u64::from(u16::from_be_bytes(array(&reader.exactly(2)?))),
-            127 => u64::from_be_bytes(array(&reader.exactly(8)?)),
+        let header = reader.read_bytes(2)?;
+        let first_byte = header[0];
+        let opcode = header[0] & 0x0f;
+        let length = match header[1] & 0x7f {
+            126 => u64::from(u16::from_be_bytes(to_array(&reader.read_bytes(2)?))),
+            127 => u64::from_be_bytes(to_array(&reader.read_bytes(8)?)),
             short => u64::from(short),
         };
-        let mask: [u8; 4] = if start[1] & 0x80 == 0 { [0; 4] } else { array(&reader.exactly(4)?) };
-        let mut payload = reader.exactly(length)?;
+
+        let mask: [u8; 4] = if header[1] & 0x80 == 0 { [0; 4] } else { to_array(&reader.read_bytes(4)?) };
+        let mut payload = reader.read_bytes(length)?;
         payload.iter_mut().zip(mask.iter().cycle()).for_each(|(byte, mask)| *byte ^= mask);
         match opcode {
-            CLOSE => return frame(stream, 0x80 | CLOSE, &payload),
-            PING => frame(stream, 0x80 | PONG, &payload)?,
+            CLOSE => return write_frame(stream, 0x80 | CLOSE, &payload),
+            PING => write_frame(stream, 0x80 | PONG, &payload)?,
             PONG => {}
-            _ => frame(stream, first, &payload)?,
+            _ => write_frame(stream, first_byte, &payload)?,
         }
     }
 }
 
-/// Close, with 1001: the server stops.
-pub fn going_away(stream: &TcpStream) -> io::Result<()> {
-    frame(stream, 0x80 | CLOSE, &1001u16.to_be_bytes())
+/// Sends a close frame with status 1001, which means that the server is stopping.
+pub fn send_going_away(stream: &TcpStream) -> io::Result<()> {
+    write_frame(stream, 0x80 | CLOSE, &1001u16.to_be_bytes())
 }
 
-fn frame(mut stream: &TcpStream, first: u8, payload: &[u8]) -> io::Result<()> {
-    let mut bytes = vec![first];
+fn write_frame(mut stream: &TcpStream, first_byte: u8, payload: &[u8]) -> io::Result<()> {
+    let mut bytes = vec![first_byte];
     match payload.len() {
         short @ 0..126 => bytes.push(short as u8),
         medium @ 126..65536 => {
@@ -59,12 +62,13 @@ fn frame(mut stream: &TcpStream, first: u8, payload: &[u8]) -> io::Result<()> {
             bytes.extend((long as u64).to_be_bytes());
         }
     }
+
     bytes.extend(payload);
     stream.write_all(&bytes)
 }
 
-fn array<const N: usize>(bytes: &[u8]) -> [u8; N] {
-    bytes.try_into().expect("so many were read")
+fn to_array<const N: usize>(bytes: &[u8]) -> [u8; N] {
+    bytes.try_into().expect("exactly N bytes were read")
 }
 
 fn base64(bytes: &[u8]) -> String {
@@ -72,11 +76,12 @@ fn base64(bytes: &[u8]) -> String {
     let mut text = String::new();
     for group in bytes.chunks(3) {
         let bits = group.iter().fold(0u32, |bits, byte| bits << 8 | u32::from(*byte)) << (8 * (3 - group.len()));
-        for place in 0..4 {
-            let character = char::from(ALPHABET[(bits >> (18 - 6 * place) & 63) as usize]);
-            text.push(if place <= group.len() { character } else { '=' });
+        for position in 0..4 {
+            let character = char::from(ALPHABET[(bits >> (18 - 6 * position) & 63) as usize]);
+            text.push(if position <= group.len() { character } else { '=' });
         }
     }
+
     text
 }
 
@@ -85,8 +90,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_handshake_of_the_rfc() {
-        let answer = base64(&sha1(format!("dGhlIHNhbXBsZSBub25jZQ=={MAGIC}").as_bytes()));
-        assert_eq!(answer, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+    fn the_accept_key_matches_the_example_in_rfc_6455() {
+        let accept_key = base64(&sha1(format!("dGhlIHNhbXBsZSBub25jZQ=={MAGIC}").as_bytes()));
+        assert_eq!(accept_key, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
 }

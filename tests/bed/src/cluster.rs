@@ -30,10 +30,13 @@ impl Bed {
         for machine in &machines {
             machine.create(plan.init, &plan.orca)?;
         }
+
         thread::scope(|scope| {
-            let starting: Vec<_> = machines.iter().map(|machine| scope.spawn(|| start(machine, plan))).collect();
-            starting.into_iter().try_for_each(|one| one.join().expect("starting a machine does not panic"))
+            let starting: Vec<_> =
+                machines.iter().map(|machine| scope.spawn(|| boot_with_images(machine, plan))).collect();
+            starting.into_iter().try_for_each(|handle| handle.join().expect("starting a machine does not panic"))
         })?;
+
         Ok(machines)
     }
 
@@ -45,20 +48,22 @@ impl Bed {
         for machine in others {
             machine.join(first, if machine.number() <= plan.servers { "--server" } else { "--agent" })?;
         }
+
         for machine in &machines {
             let name = format!("\"name\":\"{}\"", machine.name());
             wait_for(&format!("{} alive in `orca nodes`", machine.name()), || {
                 let nodes = first.orca(&["nodes", "--json"])?;
-                let own = nodes.split("{\"id\":").find(|node| node.contains(&name));
-                Ok(own.filter(|node| node.contains("\"condition\":\"alive\"")).map(drop))
+                let entry = nodes.split("{\"id\":").find(|node| node.contains(&name));
+                Ok(entry.filter(|node| node.contains("\"condition\":\"alive\"")).map(drop))
             })
             .with_context(|| format!("see {}", machine.orca_log().display()))?;
         }
+
         Ok(())
     }
 }
 
-fn start(machine: &Machine<'_>, plan: &Plan) -> Result<()> {
+fn boot_with_images(machine: &Machine<'_>, plan: &Plan) -> Result<()> {
     machine.boot()?;
     plan.images.iter().try_for_each(|archive| machine.load_images(archive))
 }
@@ -86,8 +91,8 @@ impl Machine<'_> {
     }
 
     /// Joins the cluster of another machine as `--server` or `--agent`, with the line that it prints.
-    pub fn join(&self, of: &Machine<'_>, role: &str) -> Result<()> {
-        let line = of.orca(&["token", "create", "--join", role])?;
+    pub fn join(&self, member: &Machine<'_>, role: &str) -> Result<()> {
+        let line = member.orca(&["token", "create", "--join", role])?;
         let words: Vec<&str> = line.split_whitespace().skip_while(|word| *word != "join").collect();
         if self.has_systemd()? {
             let [_, leader, flag, token] = words[..] else { anyhow::bail!("no line to join with: {line}") };
@@ -97,6 +102,7 @@ impl Machine<'_> {
         } else {
             self.start_orca(&[&words[..], &["--listen", &self.control()]].concat())?;
         }
+
         Ok(())
     }
 
@@ -108,12 +114,14 @@ impl Machine<'_> {
         if self.has_systemd()? {
             return Ok(());
         }
+
         if !self.runs(Part::Engine) {
             self.start_engine()?;
         }
         if !self.runs(Part::Orca) {
             self.serve()?;
         }
+
         Ok(())
     }
 

@@ -1,9 +1,9 @@
-//! Machines on this machine, for tests of clusters and to try things out on: each has its own address, host name, root,
-//! disk, processes and Docker engine, and is killed, paused and cut off like a real one.
+//! Simulated machines on one host, for cluster tests and manual experiments. Each has its own address, host name, root
+//! file system, disk, processes and Docker engine, and can be killed, paused and partitioned like a real one.
 //!
-//! A [`Bed`] is a switch in a network namespace, with the host at one port. A [`Machine`] is a network namespace at
-//! another port, and a first process with whose end everything in the machine ends. What exists is read from the kernel
-//! and the bed's directory, never remembered, so another process can go on with a bed, or tear down what a crash left.
+//! A test [`Bed`] is a switch in a network namespace, with the host at one port. A [`Machine`] is a network namespace at
+//! another port, and an init process whose exit stops everything in the machine. All state is read from the kernel and
+//! the bed's directory, never cached, so another process can continue to use a bed, or clean up after a crash.
 //!
 //! ```text
 //!   host 10.77.SLOT.1 ──┐
@@ -82,6 +82,7 @@ impl Bed {
                 Err(TryLockError::Error(error)) => return Err(error).with_context(|| format!("cannot lock {path}")),
             }
         }
+
         bail!("all beds of this host are in use")
     }
 
@@ -111,9 +112,11 @@ impl Bed {
     /// Creates the switch.
     pub fn up(&self) -> Result<()> {
         ensure!(!namespace(&self.switch()).exists(), "there is a bed already");
-        let (switch, host) = (self.switch(), self.name(""));
+        let switch = self.switch();
+        let host = self.name("");
         let port = format!("{host}p");
         run("ip", &["netns", "add", &switch])?;
+
         for line in [
             format!("-n {switch} link set lo up"),
             format!("-n {switch} link add br0 type bridge"),
@@ -125,31 +128,38 @@ impl Bed {
         ] {
             run("ip", &line.split(' ').collect::<Vec<_>>())?;
         }
-        self.filter(RULES)
+
+        self.apply_filter_rules(RULES)
     }
 
     /// Kills all machines and removes any remaining parts of the bed.
     pub fn down(&self) -> Result<()> {
         let pattern = self.name("n");
-        let left = fs::read_dir(NAMESPACES).into_iter().flatten().flatten();
-        let left = left.filter_map(|entry| entry.file_name().to_str()?.strip_prefix(&pattern)?.parse().ok());
-        let mut numbers: Vec<u8> = left.chain(self.machines().iter().map(Machine::number)).collect();
+        let leftovers = fs::read_dir(NAMESPACES).into_iter().flatten().flatten();
+        let leftovers = leftovers.filter_map(|entry| entry.file_name().to_str()?.strip_prefix(&pattern)?.parse().ok());
+        let mut numbers: Vec<u8> = leftovers.chain(self.machines().iter().map(Machine::number)).collect();
         numbers.sort_unstable();
         numbers.dedup();
+
         for number in numbers {
             self.machine(number).remove()?;
         }
-        let (switch, host) = (self.switch(), self.name(""));
+
+        let switch = self.switch();
+        let host = self.name("");
         if Path::new("/sys/class/net").join(&host).exists() {
             run("ip", &["link", "del", &host])?;
         }
+
         if namespace(&switch).exists() {
             run("ip", &["netns", "del", &switch])?;
         }
+
         if self.directory.exists() {
             fs::remove_dir_all(&self.directory)
                 .with_context(|| format!("cannot remove {}", self.directory.display()))?;
         }
+
         Ok(())
     }
 
@@ -168,20 +178,21 @@ impl Bed {
 
     fn change_cuts(&self, change: &str, number: u8, others: &[u8], direction: Direction) -> Result<()> {
         let pairs = others.iter().filter(|other| **other != number).flat_map(|other| {
-            let out = format!("\"p{number}\" . \"p{other}\"");
-            let back = (direction == Direction::Both).then(|| format!("\"p{other}\" . \"p{number}\""));
-            std::iter::once(out).chain(back)
+            let outgoing = format!("\"p{number}\" . \"p{other}\"");
+            let incoming = (direction == Direction::Both).then(|| format!("\"p{other}\" . \"p{number}\""));
+            std::iter::once(outgoing).chain(incoming)
         });
         let pairs: Vec<String> = pairs.collect();
         if pairs.is_empty() {
             return Ok(());
         }
-        self.filter(&format!("{change} element bridge part cut {{ {} }}", pairs.join(", ")))
+
+        self.apply_filter_rules(&format!("{change} element bridge part cut {{ {} }}", pairs.join(", ")))
     }
 
     /// Drops this percentage of the UDP packets between machines; 0 drops none.
     pub fn lose(&self, percent: u8) -> Result<()> {
-        self.filter(&format!(
+        self.apply_filter_rules(&format!(
             "add chain bridge part loss {{ type filter hook forward priority 1; }}\nflush chain bridge part loss\n{}",
             match percent {
                 0 => String::new(),
@@ -194,14 +205,14 @@ impl Bed {
     /// Drops the UDP packets between machines that are sent to this port; `None` drops none.
     pub fn block_udp(&self, port: Option<u16>) -> Result<()> {
         let rule = port.map(|port| format!("add rule bridge part ports udp dport {port} counter drop"));
-        self.filter(&format!(
+        self.apply_filter_rules(&format!(
             "add chain bridge part ports {{ type filter hook forward priority 2; }}\nflush chain bridge part ports\n{}",
             rule.unwrap_or_default()
         ))
     }
 
     /// Applies these commands atomically to the switch's packet filter.
-    fn filter(&self, commands: &str) -> Result<()> {
+    fn apply_filter_rules(&self, commands: &str) -> Result<()> {
         let mut nft = Command::new("nsenter");
         nft.arg(format!("--net={}", namespace(&self.switch()).display())).args(["nft", "-f", "-"]);
         run_with_input(&mut nft, commands.as_bytes()).map(drop)
@@ -212,8 +223,8 @@ impl Bed {
     }
 
     /// The name of an interface or namespace. Interface names are limited to 15 bytes.
-    fn name(&self, what: &str) -> String {
-        format!("orca{}{what}", self.slot)
+    fn name(&self, suffix: &str) -> String {
+        format!("orca{}{suffix}", self.slot)
     }
 }
 
@@ -236,27 +247,27 @@ fn run_with_input(command: &mut Command, input: &[u8]) -> Result<String> {
         // A process that does not read its input exits with its own error.
         let _ = stdin.write_all(input);
     }
-    checked(command, &child.wait_with_output()?)
+    stdout_if_successful(command, &child.wait_with_output()?)
 }
 
-fn checked(command: &Command, output: &Output) -> Result<String> {
+fn stdout_if_successful(command: &Command, output: &Output) -> Result<String> {
     if !output.status.success() {
         let words = std::iter::once(command.get_program()).chain(command.get_args());
         let words: Vec<_> = words.map(|word| word.to_string_lossy()).collect();
-        let said = String::from_utf8_lossy(&output.stderr);
-        bail!("`{}` failed ({}): {}", words.join(" "), output.status, said.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("`{}` failed ({}): {}", words.join(" "), output.status, stderr.trim());
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Waits until the condition returns a value; `what` completes "not within 60s: …".
-fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let begun = Instant::now();
+/// Waits until the condition returns a value; `description` completes "not within 60s: …".
+fn wait_for<T>(description: &str, mut condition: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    let started = Instant::now();
     loop {
         if let Some(value) = condition()? {
             return Ok(value);
         }
-        ensure!(begun.elapsed() < WAIT_TIMEOUT, "not within {WAIT_TIMEOUT:?}: {what}");
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "not within {WAIT_TIMEOUT:?}: {description}");
         thread::sleep(Duration::from_millis(20));
     }
 }

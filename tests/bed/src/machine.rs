@@ -8,26 +8,26 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::{Bed, checked, namespace, run, run_with_input, wait_for};
+use super::{Bed, namespace, run, run_with_input, stdout_if_successful, wait_for};
 
 /// The script that prepares a machine and becomes its init process.
 const SCRIPT: &str = include_str!("machine.sh");
 const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 /// Enters the control groups of a machine, then the machine.
-const ENTER: &str = "group=$1; shift
+const ENTER_SCRIPT: &str = "group=$1; shift
 for procs in /sys/fs/cgroup/$group/init/cgroup.procs /sys/fs/cgroup/*/$group/cgroup.procs; do
     [ ! -e \"$procs\" ] || echo $$ >\"$procs\"
 done
 exec nsenter \"$@\"";
 /// Units that only a real machine has a use for.
-const UNITS_OFF: [&str; 3] = ["getty.target", "systemd-logind.service", "systemd-udevd.service"];
+const MASKED_UNITS: [&str; 3] = ["getty.target", "systemd-logind.service", "systemd-udevd.service"];
 /// The installation path of the binary under test.
 const ORCA: &str = "/usr/local/bin/orca";
 
 /// The init process of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Init {
-    /// Only processes started by a test run.
+    /// An init that starts nothing, so that only the processes started by a test run.
     Idle,
     /// Debian's systemd, which starts Docker.
     Systemd,
@@ -92,45 +92,51 @@ impl<'a> Machine<'a> {
         for disk in ["root", "docker", "containerd", "orca"] {
             fs::create_dir_all(directory.join(disk))?;
         }
+
         let orca = fs::canonicalize(orca).with_context(|| format!("there is no {}", orca.display()))?;
-        fs::write(directory.join("setup"), format!("{}\n{}\n", init.word(), orca.display()))?;
+        fs::write(directory.join("setup"), format!("{}\n{}\n", init.as_str(), orca.display()))?;
         fs::write(directory.join("machine.sh"), SCRIPT)?;
 
         // The upper layer of an overlay cannot be inside its lower layer.
         let root = directory.join("root");
-        run("mount", &["-t", "tmpfs", "-o", "mode=755", "orca-test-bed", text(&root)?])?;
-        for place in ["up", "work", "merged"] {
-            fs::create_dir(root.join(place))?;
+        run("mount", &["-t", "tmpfs", "-o", "mode=755", "orca-test-bed", path_as_str(&root)?])?;
+        for layer in ["up", "work", "merged"] {
+            fs::create_dir(root.join(layer))?;
         }
+
         let layers = format!("lowerdir=/,upperdir={0}/up,workdir={0}/work", root.display());
-        run("mount", &["-t", "overlay", "-o", &layers, "orca-test-bed", text(&root.join("merged"))?])?;
-        self.furnish(&root.join("merged"), init == Init::Systemd)
+        run("mount", &["-t", "overlay", "-o", &layers, "orca-test-bed", path_as_str(&root.join("merged"))?])?;
+        self.prepare_root(&root.join("merged"), init == Init::Systemd)
     }
 
     /// Removes host-specific files and the services that the host starts.
-    fn furnish(&self, root: &Path, systemd: bool) -> Result<()> {
+    fn prepare_root(&self, root: &Path, systemd: bool) -> Result<()> {
         let units = root.join("etc/systemd/system");
         for entry in fs::read_dir(&units).into_iter().flatten().flatten() {
             if entry.path().extension().is_some_and(|extension| extension == "wants") {
                 fs::remove_dir_all(entry.path())?;
             }
         }
-        for left in ["etc/orca", "root/.config/orca", "root/.local/share/orca"] {
-            if root.join(left).exists() {
-                fs::remove_dir_all(root.join(left))?;
+
+        for leftover in ["etc/orca", "root/.config/orca", "root/.local/share/orca"] {
+            if root.join(leftover).exists() {
+                fs::remove_dir_all(root.join(leftover))?;
             }
         }
+
         if systemd {
-            for unit in UNITS_OFF {
+            for unit in MASKED_UNITS {
                 let link = units.join(unit);
                 if fs::symlink_metadata(&link).is_err() {
                     std::os::unix::fs::symlink("/dev/null", link)?;
                 }
             }
-            let wanted = units.join("multi-user.target.wants");
-            fs::create_dir_all(&wanted)?;
-            std::os::unix::fs::symlink("/lib/systemd/system/docker.service", wanted.join("docker.service"))?;
+
+            let wants_directory = units.join("multi-user.target.wants");
+            fs::create_dir_all(&wants_directory)?;
+            std::os::unix::fs::symlink("/lib/systemd/system/docker.service", wants_directory.join("docker.service"))?;
         }
+
         fs::create_dir_all(root.join("etc/docker"))?;
         let name = self.name();
         for (file, text) in [
@@ -142,13 +148,14 @@ impl<'a> Machine<'a> {
         ] {
             fs::write(root.join(file), text).with_context(|| format!("cannot write the machine's /{file}"))?;
         }
+
         Ok(())
     }
 
-    /// Replaces a file of a machine that is off. `place` is relative to its root directory.
-    pub fn replace_file(&self, place: &str, from: &Path) -> Result<()> {
+    /// Replaces a file of a machine that is off. `path` is relative to its root directory.
+    pub fn replace_file(&self, path: &str, from: &Path) -> Result<()> {
         ensure!(!self.is_on(), "{} is on", self.name());
-        let to = self.directory().join("root/merged").join(place);
+        let to = self.directory().join("root/merged").join(path);
         // It may be a link to a file of the host.
         if to.is_symlink() || to.exists() {
             fs::remove_file(&to).with_context(|| format!("cannot remove {}", to.display()))?;
@@ -159,9 +166,9 @@ impl<'a> Machine<'a> {
 
     /// Boots the machine, and waits until its engine responds.
     pub fn boot(&self) -> Result<()> {
-        ensure!(self.init().is_none(), "{} runs already", self.name());
+        ensure!(self.init_pid().is_none(), "{} runs already", self.name());
         let (init, orca) = self.setup()?;
-        self.plug_in()?;
+        self.connect_network()?;
 
         let directory = self.directory();
         let log = File::create(directory.join("boot.log"))?;
@@ -170,16 +177,18 @@ impl<'a> Machine<'a> {
         command.arg("sh").arg(directory.join("machine.sh")).arg(&directory).args([
             &self.id(),
             &self.name(),
-            init.word(),
+            init.as_str(),
         ]);
+
         command.arg(format!("{}:{ORCA}", orca.display()));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).current_dir("/");
         ensure!(command.status().context("cannot run setsid")?.success(), "setsid failed");
         wait_for(&format!("the start of {}", self.name()), || {
-            let said = fs::read_to_string(directory.join("boot.log")).unwrap_or_default();
-            ensure!(said.is_empty() || !self.processes().is_empty(), "{} does not start: {said}", self.name());
-            Ok(self.init().filter(|init| is_booted(*init)))
+            let boot_log = fs::read_to_string(directory.join("boot.log")).unwrap_or_default();
+            ensure!(boot_log.is_empty() || !self.processes().is_empty(), "{} does not start: {boot_log}", self.name());
+            Ok(self.init_pid().filter(|init| is_booted(*init)))
         })?;
+
         match init {
             Init::Systemd => self.wait_for_engine(),
             Init::Idle => self.start_engine(),
@@ -187,17 +196,20 @@ impl<'a> Machine<'a> {
     }
 
     /// Creates the network namespace and its link to the switch.
-    fn plug_in(&self) -> Result<()> {
-        let (id, switch, port) = (self.id(), self.bed.switch(), self.port());
+    fn connect_network(&self) -> Result<()> {
+        let id = self.id();
+        let switch = self.bed.switch();
+        let port = self.port();
         if namespace(&id).exists() {
-            self.unplug()?;
+            self.disconnect_network()?;
         }
+
         run("ip", &["netns", "add", &id])?;
         // A fixed MAC address, as on a real NIC, makes a restarted machine reachable immediately.
         let [_, _, slot, last] = self.address().octets();
-        let card = format!("02:0a:4d:00:{slot:02x}:{last:02x}");
+        let mac_address = format!("02:0a:4d:00:{slot:02x}:{last:02x}");
         for line in [
-            format!("-n {id} link add eth0 address {card} type veth peer name {port} netns {switch}"),
+            format!("-n {id} link add eth0 address {mac_address} type veth peer name {port} netns {switch}"),
             format!("-n {switch} link set {port} master br0 up"),
             format!("-n {id} link set lo up"),
             format!("-n {id} addr add {}/24 dev eth0", self.address()),
@@ -206,10 +218,11 @@ impl<'a> Machine<'a> {
         ] {
             run("ip", &line.split(' ').collect::<Vec<_>>())?;
         }
+
         Ok(())
     }
 
-    fn unplug(&self) -> Result<()> {
+    fn disconnect_network(&self) -> Result<()> {
         // The link may have been removed with its peer.
         let _ = run("ip", &["-n", &self.bed.switch(), "link", "del", &self.port()]);
         if namespace(&self.id()).exists() {
@@ -227,8 +240,8 @@ impl<'a> Machine<'a> {
     }
 
     fn wait_for_engine(&self) -> Result<()> {
-        let what = format!("an answer of the engine on {}; see {}", self.name(), self.engine_log().display());
-        wait_for(&what, || Ok(self.run("docker", &["version"]).ok())).map(drop)
+        let description = format!("an answer of the engine on {}; see {}", self.name(), self.engine_log().display());
+        wait_for(&description, || Ok(self.run("docker", &["version"]).ok())).map(drop)
     }
 
     /// Gives the engine the images that `docker save` wrote.
@@ -236,7 +249,7 @@ impl<'a> Machine<'a> {
         let mut load = self.command("docker")?;
         load.args(["load", "--quiet"]).stdin(File::open(archive)?);
         let output = load.output()?;
-        checked(&load, &output).map(drop)
+        stdout_if_successful(&load, &output).map(drop)
     }
 
     /// Runs `orca …` to completion and returns its output.
@@ -273,24 +286,25 @@ impl<'a> Machine<'a> {
 
     /// A command that runs in the machine as its root.
     pub fn command(&self, program: &str) -> Result<Command> {
-        let init = self.init().with_context(|| format!("{} is off", self.name()))?;
+        let init = self.init_pid().with_context(|| format!("{} is off", self.name()))?;
         let mut command = Command::new("sh");
-        command.args(["-c", ENTER, "sh", &self.id(), "--target", &init.to_string()]);
+        command.args(["-c", ENTER_SCRIPT, "sh", &self.id(), "--target", &init.to_string()]);
         command.args(["--mount", "--pid", "--uts", "--ipc", "--net", "--cgroup", "env", "-i", "-C", "/root"]);
         command.args(["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root"]);
         command.arg("LC_ALL=C.UTF-8");
         command.arg(format!("TERM={}", std::env::var("TERM").unwrap_or_else(|_| "dumb".to_owned())));
         command.arg(program);
+
         Ok(command)
     }
 
     pub fn is_on(&self) -> bool {
-        self.init().is_some()
+        self.init_pid().is_some()
     }
 
     /// Whether any process of this part is running.
     pub fn runs(&self, part: Part) -> bool {
-        self.processes().iter().any(|process| part.has(process))
+        self.processes().iter().any(|process| part.contains(process))
     }
 
     /// Whether systemd starts the machine's services.
@@ -312,11 +326,11 @@ impl<'a> Machine<'a> {
     /// Sends SIGKILL. A whole machine becomes unreachable immediately, as in a power cut, but its disks keep the
     /// written data.
     pub fn kill(&self, part: Part) -> Result<()> {
-        let killed: Vec<Process> = self.processes().into_iter().filter(|process| part.has(process)).collect();
+        let killed: Vec<Process> = self.processes().into_iter().filter(|process| part.contains(process)).collect();
         if part == Part::Machine {
             // Remove the link, so that the kernel's final packets reach no peer.
             let _ = run("ip", &["-n", &self.bed.switch(), "link", "del", &self.port()]);
-            if let Some(init) = self.init() {
+            if let Some(init) = self.init_pid() {
                 run("kill", &["-s", "KILL", &init.to_string()])?;
                 // With cgroup v1, a process of a paused container cannot exit.
                 thaw(&Path::new(CONTROL_GROUPS).join("freezer").join(self.id()));
@@ -324,11 +338,13 @@ impl<'a> Machine<'a> {
         } else {
             self.signal(part, "KILL")?;
         }
+
         wait_for(&format!("the end of {part:?} on {}", self.name()), || {
-            let has_left = self.processes().iter().all(|process| !part.has(process));
-            Ok((has_left && (part == Part::Machine || killed.iter().all(Process::has_exited))).then_some(()))
+            let is_stopped = self.processes().iter().all(|process| !part.contains(process));
+            Ok((is_stopped && (part == Part::Machine || killed.iter().all(Process::has_exited))).then_some(()))
         })?;
-        if part == Part::Machine { self.unplug() } else { Ok(()) }
+
+        if part == Part::Machine { self.disconnect_network() } else { Ok(()) }
     }
 
     /// Sends SIGSTOP. The processes pause while their clocks keep running.
@@ -341,23 +357,23 @@ impl<'a> Machine<'a> {
     }
 
     fn signal(&self, part: Part, signal: &str) -> Result<()> {
-        let hit: Vec<Process> = self.processes().into_iter().filter(|process| part.has(process)).collect();
-        ensure!(!hit.is_empty(), "nothing of it runs on {}", self.name());
+        let targets: Vec<Process> = self.processes().into_iter().filter(|process| part.contains(process)).collect();
+        ensure!(!targets.is_empty(), "nothing of it runs on {}", self.name());
         if part == Part::Machine {
-            // In this order, or a parent would notice that its children have stopped. Containers have their own
+            // Init is signalled first, or a parent would notice that its children have stopped. Containers have their own
             // networks, but a signal from inside reaches every process of the machine.
-            let inside = self.command("sh")?;
-            let init = self.init().with_context(|| format!("{} is off", self.name()))?.to_string();
+            let mut shell = self.command("sh")?;
+            let init = self.init_pid().with_context(|| format!("{} is off", self.name()))?.to_string();
             run("kill", &["-s", signal, &init])?;
-            let mut inside = inside;
-            return run_with_input(inside.args(["-c", &format!("kill -{signal} -1")]), b"").map(drop);
+            return run_with_input(shell.args(["-c", &format!("kill -{signal} -1")]), b"").map(drop);
         }
-        let ids: Vec<String> = hit.iter().map(|process| process.id.to_string()).collect();
+
+        let ids: Vec<String> = targets.iter().map(|process| process.id.to_string()).collect();
         let arguments: Vec<&str> = ["-s", signal].into_iter().chain(ids.iter().map(String::as_str)).collect();
         // A child can exit with its parent before its own signal is sent. `kill` still signals the others.
         run("kill", &arguments)
             .map(drop)
-            .or_else(|error| if hit.iter().any(Process::has_exited) { Ok(()) } else { Err(error) })
+            .or_else(|error| if targets.iter().any(Process::has_exited) { Ok(()) } else { Err(error) })
     }
 
     /// Kills the machine and removes all its remaining resources.
@@ -366,15 +382,19 @@ impl<'a> Machine<'a> {
         // The kernel lists mount points without symbolic links.
         let directory = fs::canonicalize(self.directory()).unwrap_or_else(|_| self.directory());
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let places = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-        let mut below: Vec<&str> = places.filter(|place| Path::new(place).starts_with(&directory)).collect();
+        let mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+        let mut below: Vec<&str> =
+            mount_points.filter(|mount_point| Path::new(mount_point).starts_with(&directory)).collect();
         below.reverse();
-        for place in below {
-            run("umount", &["--lazy", place])?;
+
+        for mount_point in below {
+            run("umount", &["--lazy", mount_point])?;
         }
+
         if directory.exists() {
             fs::remove_dir_all(&directory).with_context(|| format!("cannot remove {}", directory.display()))?;
         }
+
         let hierarchies = fs::read_dir(CONTROL_GROUPS).into_iter().flatten().flatten().map(|entry| entry.path());
         for hierarchy in hierarchies.chain([CONTROL_GROUPS.into()]) {
             remove_groups(&hierarchy.join(self.id()));
@@ -393,15 +413,8 @@ impl<'a> Machine<'a> {
     }
 
     /// The host PID of its init process.
-    fn init(&self) -> Option<u32> {
-        let is_first = |id: u32| {
-            let status = fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
-            let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
-            // One PID on the host and one in the machine. A container on the machine's network would have a third.
-            let numbers: Vec<&str> = numbers.split_whitespace().collect();
-            matches!(numbers.as_slice(), [_, "1"])
-        };
-        self.processes().iter().map(|process| process.id).find(|id| is_first(*id))
+    fn init_pid(&self) -> Option<u32> {
+        self.processes().iter().map(|process| process.id).find(|id| is_machine_init(*id))
     }
 
     /// All processes in its network namespace, which excludes those in containers.
@@ -409,16 +422,26 @@ impl<'a> Machine<'a> {
         let Ok(network) = fs::metadata(namespace(&self.id())) else { return Vec::new() };
         let ids = fs::read_dir("/proc").into_iter().flatten().flatten();
         let ids = ids.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-        let here = ids.filter(|id| {
-            let own = fs::metadata(format!("/proc/{id}/ns/net"));
-            own.is_ok_and(|own| (own.dev(), own.ino()) == (network.dev(), network.ino()))
+        let members = ids.filter(|id| {
+            let metadata = fs::metadata(format!("/proc/{id}/ns/net"));
+            metadata.is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == (network.dev(), network.ino()))
         });
-        let named = here.filter_map(|id| {
+        let named = members.filter_map(|id| {
             let name = fs::read_to_string(format!("/proc/{id}/comm")).ok()?.trim().to_owned();
             Some(Process { id, name })
         });
+
         named.collect()
     }
+}
+
+/// Whether this host process is process 1 of a machine.
+fn is_machine_init(id: u32) -> bool {
+    let status = fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
+    let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
+    // One PID on the host and one in the machine. A container on the machine's network would have a third.
+    let numbers: Vec<&str> = numbers.split_whitespace().collect();
+    matches!(numbers.as_slice(), [_, "1"])
 }
 
 impl Process {
@@ -431,7 +454,7 @@ impl Process {
 
 impl Init {
     /// The name used by the script and the setup.
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Init::Idle => "idle",
             Init::Systemd => "systemd",
@@ -440,7 +463,7 @@ impl Init {
 }
 
 impl Part {
-    fn has(self, process: &Process) -> bool {
+    fn contains(self, process: &Process) -> bool {
         match self {
             Part::Machine => true,
             Part::Orca => process.name == "orca",
@@ -473,6 +496,6 @@ fn remove_groups(group: &Path) {
     let _ = fs::remove_dir(group);
 }
 
-fn text(path: &Path) -> Result<&str> {
+fn path_as_str(path: &Path) -> Result<&str> {
     path.to_str().with_context(|| format!("{} is not UTF-8", path.display()))
 }

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::compare::walk;
 use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, Release, fixtures};
-use crate::support::{Node, Setup, WAIT_TIMEOUT, docker, requires_docker, wait_for, wait_until};
+use crate::support::{Answer, Node, Setup, WAIT_TIMEOUT, docker, requires_docker, wait_for, wait_until};
 
 /// The project that `write-cluster.sh` leaves running.
 const PROJECT: &str = "compat";
@@ -45,12 +45,14 @@ fn extract(release: Release, name: &str, engine: Engine) -> Node {
     if engine == Engine::Absent {
         env.push(("DOCKER_HOST", "unix:///nonexistent/docker.sock".to_owned()));
     }
+
     let env = env.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
     let setup = Setup { env, name: Some(name.to_owned()), ..Setup::default() };
     // On port 8080 the proxy also serves HTTPS, and redirects requests for the fixture's hosts that have certificates.
     let node =
         std::iter::repeat_with(|| Node::prepare(setup.clone())).find(|node| node.proxy().port() != 8080).unwrap();
     release.extract(name, node.directory());
+
     node
 }
 
@@ -84,18 +86,25 @@ fn wait_for_secret(node: &Node, name: &str) {
 
 /// Runs each line of a list of commands with `--json`. Returns the line and its exit code and last JSON value.
 fn run_commands(release: Release, node: &Node, file: &str) -> Vec<(String, i32, Value)> {
-    let run = |line: &str| {
-        let line = line.to_owned();
-        let expanded = line.replace("$ADDRESS", &node.control().to_string());
-        let (command, input) = expanded.split_once(" < ").unwrap_or((&expanded, ""));
-        let input = if input.is_empty() { Vec::new() } else { fs::read(node.directory().join(input)).unwrap() };
-        let arguments: Vec<&str> = std::iter::once("--json").chain(command.split(' ')).collect();
-        let ran = node.orca_with_input(&arguments, &String::from_utf8(input).unwrap());
-        // Shown when the test fails.
-        eprintln!("{ran}");
-        (line, ran.code, ran.json_lines().pop().unwrap_or_default())
-    };
-    release.read(file).lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(run).collect()
+    release
+        .read(file)
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+        .map(|line| run_command(node, line))
+        .collect()
+}
+
+fn run_command(node: &Node, line: &str) -> (String, i32, Value) {
+    let line = line.to_owned();
+    let expanded = line.replace("$ADDRESS", &node.control().to_string());
+    let (command, input) = expanded.split_once(" < ").unwrap_or((&expanded, ""));
+    let input = if input.is_empty() { Vec::new() } else { fs::read(node.directory().join(input)).unwrap() };
+    let arguments: Vec<&str> = std::iter::once("--json").chain(command.split(' ')).collect();
+    let output = node.orca_with_input(&arguments, &String::from_utf8(input).unwrap());
+
+    // Shown when the test fails.
+    eprintln!("{output}");
+    (line, output.code, output.json_lines().pop().unwrap_or_default())
 }
 
 /// Requires the commands in `NAME.commands` to print the values in `NAME.json`.
@@ -121,10 +130,12 @@ fn check_shapes(release: Release, node: &Node, name: &str) {
                 Value::Array(_) => Some("array"),
                 Value::Object(_) => Some("object"),
             };
+
             lines.insert(format!("{line}: ${path}"));
             lines.extend(kind.map(|kind| format!("{line}: ${path} {kind}")));
         });
     }
+
     release.check_lines(&format!("{name}.txt.zst"), &lines);
 }
 
@@ -139,6 +150,7 @@ fn metrics(node: &Node) -> BTreeSet<String> {
             lines.extend(labels.map(|(label, _)| format!("{name} has the label {label}")));
         }
     }
+
     lines
 }
 
@@ -146,19 +158,22 @@ fn check_stored_data(release: Release) -> Node {
     let node = start_server(release, Engine::Absent);
     wait_for_secret(&node, "n1");
     check_values(release, &node, "stored");
-    let status = |token: &str| {
-        let token = fs::read_to_string(node.directory().join(token)).unwrap();
-        node.api_as(token.trim(), "GET", "/api/v1/status", "").status
-    };
-    assert_eq!((status("viewer.token"), status("revoked.token")), (200, 401));
+    assert_eq!((status_with_token(&node, "viewer.token"), status_with_token(&node, "revoked.token")), (200, 401));
     if release != FORMAT_1 {
         remove_agent(&node);
     }
+
     // Rotation decrypts every secret of the project, and a restart needs the result.
     node.orca(&["secrets", "rotate", "--project", PROJECT]).succeeded();
     node.orca(&["restart", "compat/on-n1"]).succeeded();
     wait_for_secret(&node, "n1");
     node
+}
+
+/// The HTTP status of an API request with the token in this file.
+fn status_with_token(node: &Node, token_file: &str) -> u16 {
+    let token = fs::read_to_string(node.directory().join(token_file)).unwrap();
+    node.api_as(token.trim(), "GET", "/api/v1/status", "").status
 }
 
 /// Without its Raft store a server has only the agent's state file to start replicas from.
@@ -233,9 +248,11 @@ fn a_container_name_with_a_dot_is_deployable_before_and_after_the_version_is_rai
     let node = start_server(FORMAT_3, Engine::Absent);
     let file = node.directory().join("dotted/compose.yaml");
     fs::create_dir(node.directory().join("dotted")).unwrap();
+
     let compose = "services:\n  realtime:\n    image: realtime:1\n    container_name: dev.realtime\n    \
                    environment:\n      DB_PASSWORD: not-stored-yet\n";
     fs::write(&file, compose).unwrap();
+
     let plan = || node.orca(&["plan", "--file", file.to_str().unwrap()]).succeeded();
 
     let before = plan();
@@ -245,6 +262,7 @@ fn a_container_name_with_a_dot_is_deployable_before_and_after_the_version_is_rai
     wait_until("the newest cluster version", WAIT_TIMEOUT, || {
         node.json(&["nodes"])["cluster_version"] == ClusterVersion::NEWEST.0
     });
+
     let after = plan();
     assert!(!after.stderr.contains("is omitted"), "{after}");
 }
@@ -271,9 +289,11 @@ fn check_agent_and_output(release: Release) {
         nodes["nodes"].as_array().unwrap().iter().all(|node| node["condition"] == "alive")
             && metrics(&server).contains("orca_requests_total has the label service")
     });
+
     release.check_lines("metrics.txt", &metrics(&server));
     let files = server.directory().join("files");
     fs::create_dir(&files).unwrap();
+
     let inputs = fs::read_dir(release.path("files")).unwrap().map(|entry| entry.unwrap().path());
     for input in inputs.chain([fixtures().join("../probe.wasm")]) {
         fs::copy(&input, files.join(input.file_name().unwrap())).unwrap();
@@ -288,6 +308,7 @@ fn check_snapshot_restore(release: Release) {
     fs::rename(node.token_file(), &token).unwrap();
     fs::rename(node.data_dir().join("modules"), &modules).unwrap();
     fs::remove_dir_all(node.data_dir()).unwrap();
+
     let control = node.control().to_string();
     let server = ["--data-dir", "data", "--name", "n1", "--listen", &control];
     node.orca(&[&["snapshot", "restore", "final.orca"], server.as_slice()].concat()).succeeded();
@@ -295,6 +316,7 @@ fn check_snapshot_restore(release: Release) {
         // Its snapshots contain no modules.
         fs::rename(modules, node.data_dir().join("modules")).unwrap();
     }
+
     node.boot();
     wait_for_secret(&node, "n1");
     let token = fs::read_to_string(token).unwrap();
@@ -341,6 +363,7 @@ fn check_backup_restore(release: Release) {
     if release != FORMAT_2 {
         remove_agent(&node);
     }
+
     let settings = format!("[backup]\nrepository = \"{}\"\n", node.directory().join("backups").display());
     fs::write(node.directory().join("cluster.toml"), settings).unwrap();
     node.orca(&["deploy", "--yes", "--file", "cluster.toml"]).succeeded();
@@ -359,15 +382,22 @@ fn check_backup_restore(release: Release) {
     for service in ["compat/db", "compat/task"] {
         node.orca(&["redeploy", service]).succeeded();
     }
+
     node.orca(&["start", "compat/db"]).succeeded();
-    let row = || {
-        let served = || node.get("db", "/file?/data/row").ok().filter(|response| response.status != 503);
-        wait_for("a ready replica of db", WAIT_TIMEOUT, served).0
-    };
+
     if !has_volume_record {
-        assert_eq!(row().status, 404);
+        assert_eq!(read_row(&node).status, 404);
         node.orca(&["backup", "restore", "compat/db", "--yes"]).succeeded();
     }
-    assert_eq!(row().body, SECRET);
+
+    assert_eq!(read_row(&node).body, SECRET);
     check_shapes(release, &node, "json-docker");
+}
+
+/// Requests the file that the release wrote to the volume of `db`, as soon as that service is ready.
+fn read_row(node: &Node) -> Answer {
+    wait_for("a ready replica of db", WAIT_TIMEOUT, || {
+        node.get("db", "/file?/data/row").ok().filter(|response| response.status != 503)
+    })
+    .0
 }

@@ -13,13 +13,13 @@ const LOSSES_SHOWN_MAX: usize = 40;
 pub fn losses(path: &str, released: &Value, current: &Value) -> Vec<String> {
     match (released, current) {
         _ if released == current => Vec::new(),
-        (Value::Object(released), Value::Object(current)) => {
-            let of_key = |(key, value): (&String, &Value)| match current.get(key) {
+        (Value::Object(released), Value::Object(current)) => released
+            .iter()
+            .flat_map(|(key, value)| match current.get(key) {
                 Some(found) => losses(&format!("{path}.{key}"), value, found),
                 None => vec![format!("{path}.{key} is missing")],
-            };
-            released.iter().flat_map(of_key).collect()
-        }
+            })
+            .collect(),
         (Value::Array(released), Value::Array(current)) if released.len() == current.len() => {
             let path = format!("{path}[]");
             released.iter().zip(current).flat_map(|(released, current)| losses(&path, released, current)).collect()
@@ -50,6 +50,7 @@ pub fn walk(path: &str, value: &Value, opaque: &[&str], visit: &mut impl FnMut(&
             if opaque.contains(&key.as_str()) { visit(&path, &Value::Null) } else { walk(&path, value, opaque, visit) }
         }
     }
+
     for item in value.as_array().into_iter().flatten() {
         walk(&format!("{path}[]"), item, opaque, visit);
     }
@@ -76,6 +77,7 @@ fn a_renamed_field_with_a_default_is_a_loss_and_a_new_field_is_not() {
         #[serde(default)]
         version: u32,
     }
+
     assert_eq!(round_trip::<Vec<Node>>("nodes", r#"[{"dead":true}]"#), ["nodes[].dead is missing"]);
     assert_eq!(round_trip::<Vec<Node>>("nodes", r#"[{"unreachable":true}]"#), [""; 0]);
 }

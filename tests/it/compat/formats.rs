@@ -92,6 +92,7 @@ fn record_samples(release: Release) {
             lines.extend(samples(&mut sampler).iter().map(|sample| format!("{name} {sample}\n")));
         }
     }
+
     release.write(SAMPLES, &lines.concat());
 }
 
@@ -104,8 +105,11 @@ fn check_samples(release: Release) {
     if release.is_recording() {
         record_samples(release);
     }
-    let (formats, samples) = (formats(), release.read(SAMPLES));
+
+    let formats = formats();
+    let samples = release.read(SAMPLES);
     assert!(!samples.is_empty());
+
     let losses = samples.lines().flat_map(|line| {
         let (name, sample) = line.split_once(' ').unwrap();
         match formats.iter().find(|format| format.name == name) {
@@ -122,13 +126,13 @@ fn every_released_toml_key_keeps_its_meaning() {
 }
 
 fn check_toml_keys(release: Release) {
-    let text = |name: &str| release.read(&format!("every-key/{name}"));
-    let file = |name: &str| SourceFile { name: name.to_owned(), text: text(name) };
-    let beside = |_: &SourceFile, name: &str| fs::read_to_string(release.path("every-key").join(name));
+    let file = |name: &str| SourceFile { name: name.to_owned(), text: release.read(&format!("every-key/{name}")) };
+    let read_included_file = |_: &SourceFile, name: &str| fs::read_to_string(release.path("every-key").join(name));
     let names = ["service.toml", "build.toml"].into_iter().filter(|name| release.path("every-key").join(name).exists());
     let files: Vec<_> = names.map(|name| (file(name), "unnamed".parse().unwrap())).collect();
 
-    let projects = toml::projects(&files, &|file, name| beside(file, name).map_err(|_| FileReadError::Absent));
+    let projects =
+        toml::projects(&files, &|file, name| read_included_file(file, name).map_err(|_| FileReadError::Absent));
     let settings = toml::settings(&file("cluster.toml"));
     release.check_value(
         "every-key.json",

@@ -13,6 +13,7 @@ fn read_help(node: &Node, command: &[&str], lines: &mut BTreeSet<String>) {
     let name = [&["orca"], command].concat().join(" ");
     let help = node.orca(&[command, &["--help"]].concat()).succeeded().stdout;
     lines.insert(name.clone());
+
     let mut section = "";
     let mut items: Vec<(&str, String)> = Vec::new();
     for line in help.lines().filter(|line| !line.trim().is_empty()) {
@@ -24,6 +25,7 @@ fn read_help(node: &Node, command: &[&str], lines: &mut BTreeSet<String>) {
             _ => items.iter_mut().rev().take(1).for_each(|(_, item)| *item += &format!("  {text}")),
         }
     }
+
     let mut position = 0;
     for (section, item) in &items {
         let term = item.split("  ").next().unwrap();
@@ -45,19 +47,26 @@ fn read_help(node: &Node, command: &[&str], lines: &mut BTreeSet<String>) {
             },
             _ => continue,
         };
+
         // A flag may gain a short form.
         if let Some((_, long)) = subject.split_once(", ") {
             lines.insert(format!("{name} {long}"));
         }
-        let note = |label| Some(item.split_once(label)?.1.split_once(']')?.0.trim());
+
         // A default of several words is a description.
-        let default = note("[default:").filter(|default| !default.contains(' '));
+        let default = annotation(item, "[default:").filter(|default| !default.contains(' '));
         lines.extend(default.map(|default| format!("{subject} defaults to {default}")));
+
         let listed = item.split("  - ").skip(1).filter_map(|value| value.split([':', ' ']).next());
-        let values = note("values:").into_iter().flat_map(|values| values.split(',')).chain(listed);
+        let values = annotation(item, "values:").into_iter().flat_map(|values| values.split(',')).chain(listed);
         lines.extend(values.map(|value| format!("{subject} accepts {}", value.trim())));
         lines.insert(subject);
     }
+}
+
+/// The text between `label` and the next `]`, as in `[default: 30]`.
+fn annotation<'a>(item: &'a str, label: &str) -> Option<&'a str> {
+    Some(item.split_once(label)?.1.split_once(']')?.0.trim())
 }
 
 #[test]
@@ -81,6 +90,7 @@ fn the_openapi_document_has_every_released_route_and_field() {
             }
         });
     }
+
     for release in RECORDED {
         release.check_lines("openapi.txt.zst", &lines);
     }

@@ -11,7 +11,7 @@ use super::compare::{assert_no_losses, losses};
 use crate::support::Running;
 
 /// Names the release whose records are written instead of checked.
-const RECORD: &str = "ORCA_COMPAT_RECORD";
+const RECORD_VARIABLE: &str = "ORCA_COMPAT_RECORD";
 
 /// The name of a directory in `fixtures/compat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Release {
     }
 
     pub fn is_recording(self) -> bool {
-        std::env::var(RECORD).is_ok_and(|release| release == self.0)
+        std::env::var(RECORD_VARIABLE).is_ok_and(|release| release == self.0)
     }
 
     fn bytes(self, file: &str) -> Vec<u8> {
@@ -75,6 +75,7 @@ impl Release {
             let is_kept = |line: &&String| earlier.as_ref().is_none_or(|earlier| earlier.contains(line.as_str()));
             self.write(file, &current.iter().filter(is_kept).map(|line| format!("{line}\n")).collect::<String>());
         }
+
         let released = self.read(file);
         assert!(!released.is_empty(), "{}/{file} is empty", self.0);
         let missing = released.lines().filter(|line| !current.contains(*line));

@@ -2,7 +2,7 @@
 //!
 //! The sampler is a `Deserializer` without input. It supplies every field that a struct declares, and repeats a type until
 //! each enum has had each of its variants in each field where it appears. Coverage therefore follows from the types, not
-//! from a list that somebody maintains. Types that validate their input or do not declare their fields (`flatten`,
+//! from a manually maintained list. Types that validate their input or do not declare their fields (`flatten`,
 //! `untagged`) take their values from `fixtures/compat/sample-values.json`.
 
 use std::any::type_name;
@@ -23,7 +23,7 @@ pub enum Fill {
     Minimal,
 }
 
-/// A place where one of several alternatives is chosen: the enclosing type, its field, and the type of the choice.
+/// A position where one of several alternatives is chosen: the enclosing type, its field, and the type of the choice.
 type Site = (&'static str, &'static str, &'static str);
 
 #[derive(Debug)]
@@ -47,15 +47,26 @@ pub struct Sampler {
 
 impl Sampler {
     pub fn new(fill: Fill, values: BTreeMap<String, Vec<Value>>) -> Sampler {
-        let (remaining, below, stack) = Default::default();
-        Sampler { fill, values, remaining, below, stack, is_new: false, field: ("", ""), expected: "" }
+        Sampler {
+            fill,
+            values,
+            remaining: BTreeMap::new(),
+            below: BTreeMap::new(),
+            stack: Vec::new(),
+            is_new: false,
+            field: ("", ""),
+            expected: "",
+        }
     }
 
     /// JSON samples of `T`: at least one, and all that are needed for the alternatives that earlier calls did not cover.
     pub fn samples<T: Serialize + DeserializeOwned>(&mut self) -> Vec<String> {
         let mut samples = Vec::new();
         loop {
-            (self.is_new, self.field, self.expected) = (false, (type_name::<T>(), ""), type_name::<T>());
+            self.is_new = false;
+            self.field = (type_name::<T>(), "");
+            self.expected = type_name::<T>();
+
             let sample = T::deserialize(&mut *self);
             let sample = sample.unwrap_or_else(|error| {
                 panic!("add a valid {} (field {:?}) to sample-values.json: {error}", self.expected, self.field)
@@ -63,6 +74,7 @@ impl Sampler {
             if !self.is_new && !samples.is_empty() {
                 return samples;
             }
+
             samples.push(serde_json::to_string(&sample).unwrap());
         }
     }
@@ -73,6 +85,7 @@ impl Sampler {
         for enclosing in &self.stack {
             self.below.entry(*enclosing).or_default().insert(site);
         }
+
         let is_recursive = self.stack.iter().any(|((.., enclosing), _)| *enclosing == name);
         let remaining = self.remaining.entry(site).or_insert(count);
         let index = if is_recursive {
@@ -83,16 +96,20 @@ impl Sampler {
             *remaining -= 1;
             *remaining
         } else {
-            let leads_to_new = |index: &usize| {
-                self.below.get(&(site, *index)).into_iter().flatten().any(|site| self.remaining[site] > 0)
-            };
-            (0..count).find(leads_to_new).unwrap_or(0)
+            (0..count).find(|index| self.leads_to_new_alternative(site, *index)).unwrap_or(0)
         };
         self.stack.push((site, index));
+
         index
     }
 
-    fn listed(&mut self, name: &'static str) -> Option<Value> {
+    /// Whether a site below this alternative still has alternatives that were not chosen.
+    fn leads_to_new_alternative(&self, site: Site, index: usize) -> bool {
+        self.below.get(&(site, index)).into_iter().flatten().any(|site| self.remaining[site] > 0)
+    }
+
+    /// One of the values that `sample-values.json` lists for this type, if it has any.
+    fn predefined_value(&mut self, name: &'static str) -> Option<Value> {
         let values = self.values.get(name)?.clone();
         let index = self.choose(name, values.len());
         self.stack.pop();
@@ -104,12 +121,13 @@ impl Sampler {
         u64::from(crc32c::crc32c(self.field.1.as_bytes()) % 98 + 2)
     }
 
-    fn supply<'de, S: DeserializeSeed<'de>>(
+    fn deserialize_field<'de, S: DeserializeSeed<'de>>(
         &mut self,
         field: (&'static str, &'static str),
         seed: S,
     ) -> Result<S::Value, Error> {
-        (self.field, self.expected) = (field, type_name::<S::Value>());
+        self.field = field;
+        self.expected = type_name::<S::Value>();
         seed.deserialize(self)
     }
 
@@ -119,7 +137,7 @@ impl Sampler {
 }
 
 /// The last identifier of a type's name: `Label` for `core::option::Option<orca_model::id::Label>`.
-fn innermost(name: &str) -> &str {
+fn innermost_type_name(name: &str) -> &str {
     name.trim_end_matches('>').rsplit(':').next().unwrap()
 }
 
@@ -140,7 +158,7 @@ impl<'de> Deserializer<'de> for &mut Sampler {
     numbers!(deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_f32 deserialize_f64);
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.listed(innermost(self.expected)) {
+        match self.predefined_value(innermost_type_name(self.expected)) {
             Some(value) => value.deserialize_any(visitor),
             None => visitor.visit_str(&format!("some {}", self.field.1)),
         }
@@ -202,7 +220,7 @@ impl<'de> Deserializer<'de> for &mut Sampler {
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        match self.listed(name) {
+        match self.predefined_value(name) {
             Some(value) => value.deserialize_any(visitor),
             None => visitor.visit_map(Fields { sampler: self, owner: type_name::<V::Value>(), names }),
         }
@@ -235,7 +253,7 @@ impl<'de> SeqAccess<'de> for Items<'_> {
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
         let Some(count) = self.count.checked_sub(1) else { return Ok(None) };
         self.count = count;
-        self.sampler.supply(self.field, seed).map(Some)
+        self.sampler.deserialize_field(self.field, seed).map(Some)
     }
 }
 
@@ -247,7 +265,7 @@ impl<'de> MapAccess<'de> for Items<'_> {
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
-        self.sampler.supply(self.field, seed)
+        self.sampler.deserialize_field(self.field, seed)
     }
 }
 
@@ -268,7 +286,7 @@ impl<'de> MapAccess<'de> for Fields<'_> {
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
         let name = self.names[0];
         self.names = &self.names[1..];
-        self.sampler.supply((self.owner, name), seed)
+        self.sampler.deserialize_field((self.owner, name), seed)
     }
 }
 
@@ -296,7 +314,7 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
-        self.sampler.supply((self.owner, self.name), seed)
+        self.sampler.deserialize_field((self.owner, self.name), seed)
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, count: usize, visitor: V) -> Result<V::Value, Error> {

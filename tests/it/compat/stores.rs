@@ -25,37 +25,41 @@ struct Store {
 }
 
 impl Store {
-    fn of(release: Release) -> Store {
+    fn load(release: Release) -> Store {
         let directory = tempfile::tempdir().unwrap();
         release.extract("n1", directory.path());
         let database = Database::open(directory.path().join("data/raft/raft.redb")).unwrap();
-        let command = |entry: &Value| Some((entry["index"].as_u64()?, entry["payload"].get("change")?.clone()));
-        let entries = table(&database, "log").iter().filter_map(command).collect();
-        let mut snapshots = table(&database, "snapshot");
+        let entries = read_table(&database, "log").iter().filter_map(command_of).collect();
+        let mut snapshots = read_table(&database, "snapshot");
         assert_eq!(snapshots.len(), 1, "the store has a snapshot");
         snapshots.extend(saved_snapshots(directory.path()));
         Store { entries, snapshots }
     }
 }
 
-fn table(database: &Database, name: &str) -> Vec<Value> {
+/// The index and the command of a log entry, unless the entry is internal to Raft.
+fn command_of(entry: &Value) -> Option<(u64, Value)> {
+    Some((entry["index"].as_u64()?, entry["payload"].get("change")?.clone()))
+}
+
+fn read_table(database: &Database, name: &str) -> Vec<Value> {
     let transaction = database.begin_read().unwrap();
     let table = transaction.open_table(TableDefinition::<u64, &[u8]>::new(name)).unwrap();
     let rows = table.iter().unwrap();
-    rows.map(|row| payload(row.unwrap().1.value())).collect()
+    rows.map(|row| decode_frame(row.unwrap().1.value())).collect()
 }
 
 fn saved_snapshots(directory: &Path) -> Vec<Value> {
     let files = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let files = files.filter(|path| path.extension().is_some_and(|extension| extension == "orca"));
-    files.map(|path| payload(&fs::read(path).unwrap())).collect()
+    files.map(|path| decode_frame(&fs::read(path).unwrap())).collect()
 }
 
-fn payload(frame: &[u8]) -> Value {
+fn decode_frame(frame: &[u8]) -> Value {
     let (header, body) = frame.split_at(FRAME_HEADER_BYTES);
     if header.ends_with(&[ARCHIVE_KIND]) {
         let (length, parts) = body.split_first_chunk().unwrap();
-        return payload(&parts[..usize::try_from(u64::from_le_bytes(*length)).unwrap()]);
+        return decode_frame(&parts[..usize::try_from(u64::from_le_bytes(*length)).unwrap()]);
     }
     serde_json::from_slice(body).unwrap()
 }
@@ -71,7 +75,7 @@ fn without_event_texts(mut state: Value) -> Value {
 #[test]
 fn released_logs_and_snapshots_survive_decoding_and_encoding() {
     for release in [FORMAT_1, FORMAT_2, FORMAT_3] {
-        let Store { entries, snapshots } = Store::of(release);
+        let Store { entries, snapshots } = Store::load(release);
         let entries = entries.iter().flat_map(|(_, entry)| round_trip::<Entry>("entry", &entry.to_string()));
         let states = snapshots.iter().flat_map(|snapshot| round_trip::<State>("state", &snapshot["state"].to_string()));
         assert_no_losses(release.0, entries.chain(states));
@@ -81,13 +85,14 @@ fn released_logs_and_snapshots_survive_decoding_and_encoding() {
 #[test]
 fn replaying_a_released_log_gives_the_released_state() {
     for release in [FORMAT_1, FORMAT_2, FORMAT_3] {
-        let Store { entries, snapshots } = Store::of(release);
+        let Store { entries, snapshots } = Store::load(release);
         for snapshot in snapshots {
             let last = snapshot["last"]["index"].as_u64().unwrap();
             let mut state = State::default();
             for (index, entry) in entries.iter().take_while(|(index, _)| *index <= last) {
                 state.apply(*index, serde_json::from_str(&entry.to_string()).unwrap());
             }
+
             let replayed = without_event_texts(encoded(&state));
             let released = without_event_texts(snapshot["state"].clone());
             let source = format!("the state of {} at index {last}", release.0);

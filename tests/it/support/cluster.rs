@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use super::docker::docker;
 use super::load::Target;
 use super::node::{MIN_HEALTHY_VARIABLE, orca_binary};
-use super::ran::{Ran, Running};
+use super::process::{Ran, Running};
 use super::wait::{WAIT_TIMEOUT, wait_for, wait_until};
 
 const IMAGES: [&str; 2] = ["orca-test/app:1", "orca-test/app:2"];
@@ -29,27 +29,29 @@ impl Cluster {
     /// Machines with an engine and `orca`, and no cluster yet.
     #[track_caller]
     pub fn machines(count: u8, init: Init) -> Cluster {
-        Cluster::make(Plan { servers: count, agents: 0, init, orca: orca_binary(), images: None }, false)
+        Cluster::create(Plan { servers: count, agents: 0, init, orca: orca_binary(), images: None }, false)
     }
 
     /// A cluster in which all nodes are alive.
     #[track_caller]
     pub fn start(servers: u8, agents: u8) -> Cluster {
-        Cluster::make(Plan { servers, agents, init: Init::Idle, orca: orca_binary(), images: None }, true)
+        Cluster::create(Plan { servers, agents, init: Init::Idle, orca: orca_binary(), images: None }, true)
     }
 
     #[track_caller]
-    fn make(plan: Plan, forms: bool) -> Cluster {
+    fn create(plan: Plan, forms_cluster: bool) -> Cluster {
         let directory = tempfile::Builder::new().prefix("bed-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let images = directory.path().join("images.tar");
         docker(&[&["save", "--output", images.to_str().unwrap()][..], &IMAGES].concat());
+
         let mut bed = Bed::reserve(&directory.path().join("machines")).unwrap();
         bed.orca_environment.push(format!("{MIN_HEALTHY_VARIABLE}=0"));
         // From here on, a failure also removes the machines.
         let cluster = Cluster { bed, directory };
         let plan = Plan { images: Some(images), ..plan };
-        let made = if forms { cluster.bed.form(&plan) } else { cluster.bed.equip(&plan).map(drop) };
-        made.unwrap_or_else(|error| panic!("{error:#}"));
+        let result = if forms_cluster { cluster.bed.form(&plan) } else { cluster.bed.equip(&plan).map(drop) };
+        result.unwrap_or_else(|error| panic!("{error:#}"));
+
         cluster
     }
 
@@ -71,13 +73,15 @@ impl Cluster {
     #[track_caller]
     pub fn install(&self, machine: u8, options: &[&str]) {
         let mut install = [&["install-service"], options].concat();
-        let (leader, command);
+        let leader;
+        let command;
         if machine != 1 {
             leader = self.machine(1).control();
             command = self.orca(1, &["token", "create", "--join"]).succeeded().stdout;
             let token = command.split_whitespace().skip_while(|word| *word != "--token").nth(1).unwrap();
             install.extend(["--leader", &leader, "--token", token]);
         }
+
         self.orca(machine, &install).succeeded();
         self.run(machine, &["systemctl", "start", "orca"]).succeeded();
         self.machine(machine).wait_until_healthy().unwrap();
@@ -88,8 +92,7 @@ impl Cluster {
     pub fn wait_for_voters(&self, machine: u8, count: usize) {
         wait_until("all voters to be alive", WAIT_TIMEOUT, || {
             let listed = self.orca(machine, &["nodes", "--json"]);
-            let is_well = |node: &&Value| node["condition"] == "alive" && node["votes"] == true;
-            listed.code == 0 && listed.json()["nodes"].as_array().unwrap().iter().filter(is_well).count() == count
+            listed.code == 0 && listed.json()["nodes"].as_array().unwrap().iter().filter(is_live_voter).count() == count
         });
     }
 
@@ -146,29 +149,29 @@ impl Cluster {
     #[track_caller]
     pub fn orca_from_here(&self, arguments: &[&str], input: &str) -> Ran {
         let contexts = self.directory().join("contexts.toml");
-        let command = || {
-            let mut command = Command::new(orca_binary());
-            command.env("ORCA_CONTEXT", &contexts).env_remove("ORCA_TOKEN").env_remove("ORCA_ADDRESS");
-            command
-        };
         if !contexts.exists() {
             let token = self.orca(1, &["--quiet", "token", "create", "test", "--role", "admin"]).succeeded().stdout;
-            let mut add = command();
+            let mut add = local_command(&contexts);
             add.args(["context", "add", "bed", "--address", &self.machine(1).control()]);
             Running::start(add, token.trim().as_bytes()).end().succeeded();
             // The first command learns the other servers.
             self.orca_from_here(&["nodes"], "").succeeded();
         }
-        let mut command = command();
+
+        let mut command = local_command(&contexts);
         command.args(arguments);
         Running::start(command, input.as_bytes()).end()
     }
 
     #[track_caller]
     pub fn json_from_here(&self, arguments: &[&str]) -> Value {
-        let ran = || self.orca_from_here(&[arguments, &["--json"]].concat(), "");
+        let arguments = [arguments, &["--json"]].concat();
         // The command fails while there is no leader.
-        wait_for("an answer of the cluster", WAIT_TIMEOUT, || Some(ran()).filter(|ran| ran.code == 0)).0.json()
+        wait_for("an answer of the cluster", WAIT_TIMEOUT, || {
+            Some(self.orca_from_here(&arguments, "")).filter(|output| output.code == 0)
+        })
+        .0
+        .json()
     }
 
     /// Deploys these services from a machine, as project `it`, and waits until they have settled.
@@ -184,11 +187,11 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn deploy_with(&self, machine: u8, toml: &str, more: &[&str]) -> Ran {
+    fn deploy_with(&self, machine: u8, toml: &str, options: &[&str]) -> Ran {
         // The machines' disks are inside the host's file system.
         let file = self.machine(machine).directory().join("orca/service.toml");
         fs::write(file, format!("project = \"it\"\n{toml}")).unwrap();
-        self.orca(machine, &[&["deploy", "-y", "-f", "/var/lib/orca/service.toml"], more].concat())
+        self.orca(machine, &[&["deploy", "-y", "-f", "/var/lib/orca/service.toml"], options].concat())
     }
 
     /// A target for the load generator: a service behind a machine's proxy.
@@ -208,6 +211,17 @@ impl Cluster {
     }
 }
 
+fn is_live_voter(node: &&Value) -> bool {
+    node["condition"] == "alive" && node["votes"] == true
+}
+
+/// An `orca` command on the host that uses only this contexts file.
+fn local_command(contexts: &Path) -> Command {
+    let mut command = Command::new(orca_binary());
+    command.env("ORCA_CONTEXT", contexts).env_remove("ORCA_TOKEN").env_remove("ORCA_ADDRESS");
+    command
+}
+
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -215,10 +229,11 @@ impl Drop for Cluster {
                 let journal = || machine.run("journalctl", &["--no-pager", "--output=short-precise", "--unit=orca*"]);
                 let log = fs::read_to_string(machine.orca_log()).or_else(|_| journal()).unwrap_or_default();
                 let lines: Vec<&str> = log.lines().collect();
-                let end = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
-                eprintln!("--- orca on {}\n{end}", machine.name());
+                let tail = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
+                eprintln!("--- orca on {}\n{tail}", machine.name());
             }
         }
+
         let removed = self.bed.down();
         if !std::thread::panicking() {
             removed.unwrap();

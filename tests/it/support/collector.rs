@@ -27,7 +27,7 @@ pub struct Collector {
 struct Shared {
     is_closed: AtomicBool,
     /// The status with which every request is rejected, or 0 to accept them.
-    refuses: AtomicU16,
+    rejection_status: AtomicU16,
     connections: Mutex<Vec<TcpStream>>,
     /// The path, head and body of each accepted request.
     requests: Mutex<Vec<(String, String, Value)>>,
@@ -42,35 +42,39 @@ impl Collector {
         let listener = TcpListener::bind(address).unwrap();
         let address = listener.local_addr().unwrap();
         let shared = Arc::new(Shared::default());
-        let serving = Arc::clone(&shared);
+        let server = Arc::clone(&shared);
         thread::spawn(move || {
             for stream in listener.incoming() {
-                if serving.is_closed.load(Ordering::SeqCst) {
+                if server.is_closed.load(Ordering::SeqCst) {
                     return;
                 }
                 let stream = stream.unwrap();
-                serving.connections.lock().unwrap().push(stream.try_clone().unwrap());
-                let serving = Arc::clone(&serving);
+                server.connections.lock().unwrap().push(stream.try_clone().unwrap());
+                let server = Arc::clone(&server);
                 // The client notices a broken connection itself.
-                thread::spawn(move || drop(serving.serve(&stream)));
+                thread::spawn(move || drop(server.serve(&stream)));
             }
         });
+
         Collector { address, shared }
     }
 
     /// Rejects every request with this status.
     pub fn refuse(&self, status: u16) {
-        self.shared.refuses.store(status, Ordering::SeqCst);
+        self.shared.rejection_status.store(status, Ordering::SeqCst);
     }
 
     pub fn requests(&self) -> Vec<(String, String, Value)> {
         self.shared.requests.lock().unwrap().clone()
     }
 
-    /// All records, in the order in which they came.
+    /// All records, in the order of their arrival.
     pub fn records(&self) -> Vec<Logged> {
         let requests = self.shared.requests.lock().unwrap();
-        requests.iter().flat_map(|(path, _, body)| if path == "/v1/logs" { otlp(body) } else { loki(body) }).collect()
+        requests
+            .iter()
+            .flat_map(|(path, _, body)| if path == "/v1/logs" { parse_otlp(body) } else { parse_loki(body) })
+            .collect()
     }
 }
 
@@ -90,22 +94,24 @@ impl Shared {
     fn serve(&self, stream: &TcpStream) -> io::Result<()> {
         let mut reader = BufReader::new(stream);
         loop {
-            let (mut head, mut length) = (String::new(), 0);
+            let mut head = String::new();
+            let mut length = 0;
             while !head.ends_with("\r\n\r\n") {
-                let begin = head.len();
+                let line_start = head.len();
                 if reader.read_line(&mut head)? == 0 {
                     return Ok(());
                 }
-                if let Some(value) = head[begin..].to_ascii_lowercase().strip_prefix("content-length:") {
+                if let Some(value) = head[line_start..].to_ascii_lowercase().strip_prefix("content-length:") {
                     length = value.trim().parse().map_err(io::Error::other)?;
                 }
             }
+
             let mut body = vec![0; length];
             reader.read_exact(&mut body)?;
             // Hide the request until the response is sent. Otherwise a test could stop this collector first, and the
             // request would be sent again.
             let mut requests = self.requests.lock().unwrap();
-            let status = match self.refuses.load(Ordering::SeqCst) {
+            let status = match self.rejection_status.load(Ordering::SeqCst) {
                 0 => {
                     let path = head.split(' ').nth(1).unwrap_or_default().to_owned();
                     requests.push((path, head, serde_json::from_slice(&body).expect("it is JSON")));
@@ -119,36 +125,47 @@ impl Shared {
 }
 
 /// Uses the JSON field names of `opentelemetry/proto/logs/v1/logs.proto`.
-fn otlp(body: &Value) -> Vec<Logged> {
-    let list = |value: &Value, key: &str| value[key].as_array().cloned().unwrap_or_default();
-    let text = |value: &Value| value["stringValue"].as_str().expect("a text").to_owned();
-    let attributes = |value: &Value| {
-        let all = list(value, "attributes").into_iter();
-        all.map(|one| (one["key"].as_str().unwrap().to_owned(), text(&one["value"]))).collect::<Vec<_>>()
-    };
+fn parse_otlp(body: &Value) -> Vec<Logged> {
     let mut records = Vec::new();
-    for of_resource in list(body, "resourceLogs") {
-        for of_scope in list(&of_resource, "scopeLogs") {
-            for record in list(&of_scope, "logRecords") {
-                let labels = attributes(&of_resource["resource"]).into_iter().chain(attributes(&record)).collect();
+    for resource_logs in array_field(body, "resourceLogs") {
+        for scope_logs in array_field(&resource_logs, "scopeLogs") {
+            for record in array_field(&scope_logs, "logRecords") {
+                let labels = attributes(&resource_logs["resource"]).into_iter().chain(attributes(&record)).collect();
                 let at = record["timeUnixNano"].as_str().expect("64 bits are a string").parse().unwrap();
-                records.push(Logged { at, text: text(&record["body"]), labels });
+                records.push(Logged { at, text: string_value(&record["body"]), labels });
             }
         }
     }
+
     records
 }
 
-fn loki(body: &Value) -> Vec<Logged> {
+fn attributes(value: &Value) -> Vec<(String, String)> {
+    let attributes = array_field(value, "attributes").into_iter();
+    attributes
+        .map(|attribute| (attribute["key"].as_str().unwrap().to_owned(), string_value(&attribute["value"])))
+        .collect()
+}
+
+fn string_value(value: &Value) -> String {
+    value["stringValue"].as_str().expect("a text").to_owned()
+}
+
+fn array_field(value: &Value, key: &str) -> Vec<Value> {
+    value[key].as_array().cloned().unwrap_or_default()
+}
+
+fn parse_loki(body: &Value) -> Vec<Logged> {
     let mut records = Vec::new();
     for stream in body["streams"].as_array().into_iter().flatten() {
         let labels = stream["stream"].as_object().unwrap().iter();
         let labels: BTreeMap<_, _> =
             labels.map(|(name, value)| (name.clone(), value.as_str().unwrap().to_owned())).collect();
         for value in stream["values"].as_array().unwrap() {
-            let [at, text] = [0, 1].map(|at| value[at].as_str().expect("a text").to_owned());
+            let [at, text] = [0, 1].map(|index| value[index].as_str().expect("a text").to_owned());
             records.push(Logged { at: at.parse().unwrap(), text, labels: labels.clone() });
         }
     }
+
     records
 }

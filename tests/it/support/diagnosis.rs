@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::cluster::Cluster;
-use super::ran::Ran;
+use super::process::Ran;
 use super::wait::wait_for;
 
 /// The slowest check, name resolution, runs every 30 seconds.
@@ -17,7 +17,7 @@ const DETECTION_MAX: Duration = Duration::from_secs(90);
 /// A finding lasts until its symptoms have left a window of one minute.
 const CLEARING_MAX: Duration = Duration::from_secs(150);
 /// No scenario crashes an application, so no command may report a crash.
-const CRASH: &str = "crash|exited|exits";
+const CRASH_TERMS: &str = "crash|exited|exits";
 
 /// An expected cause.
 #[derive(Debug, Clone)]
@@ -30,6 +30,7 @@ pub struct Cause {
     service: Option<&'static str>,
 }
 
+/// Collects the misses of a test: the wrong verdicts of the commands.
 #[derive(Debug, Default)]
 pub struct Diagnosis {
     /// The name of each miss, and the output of the command.
@@ -47,7 +48,7 @@ struct Report {
 /// The conclusion of one command.
 struct Verdict<'a> {
     command: &'static str,
-    ran: &'a Ran,
+    output: &'a Ran,
     causes: Vec<String>,
     is_healthy: bool,
 }
@@ -94,34 +95,38 @@ impl Diagnosis {
     pub fn broken(&mut self, cluster: &Cluster, state: &str, servers: &[u8], causes: &[Cause]) {
         let mut is_detected = false;
         self.poll(state, DETECTION_MAX, || {
-            let (mut lasting, mut transient, mut first_keys) = (Vec::new(), Vec::new(), BTreeSet::new());
+            let mut definite = Vec::new();
+            let mut transient = Vec::new();
+            let mut first_keys = BTreeSet::new();
             let mut statuses = String::new();
             for server in servers {
-                let report = Report::take(cluster, *server);
+                let report = Report::collect(cluster, *server);
                 let misses = report.misses_while_broken(causes);
                 let has_detected = misses.iter().all(|miss| miss.command != "status");
                 for miss in misses {
-                    let is_lasting = is_detected && miss.kind == MissKind::FalseHealthy;
-                    if is_lasting { lasting.push(miss) } else { transient.push(miss) }
+                    let is_definite = is_detected && miss.kind == MissKind::FalseHealthy;
+                    if is_definite { definite.push(miss) } else { transient.push(miss) }
                 }
+
                 is_detected |= has_detected;
-                lasting.extend(report.blame());
+                definite.extend(report.false_crash_reports());
                 first_keys.insert(report.findings().first().map(|finding| text(&finding["key"])));
                 statuses += &format!("{}\n", report.status);
             }
+
             if first_keys.len() > 1 {
                 transient.push(Miss { command: "status", kind: MissKind::Disagreement, output: statuses });
             }
-            (lasting, transient)
+            (definite, transient)
         });
     }
 
     /// Checks that every command returns to a healthy verdict.
     pub fn healthy(&mut self, cluster: &Cluster, state: &str, servers: &[u8]) {
         self.poll(state, CLEARING_MAX, || {
-            let reports: Vec<Report> = servers.iter().map(|server| Report::take(cluster, *server)).collect();
-            let lasting = reports.iter().flat_map(Report::blame).collect();
-            (lasting, reports.iter().flat_map(Report::misses_while_healthy).collect())
+            let reports: Vec<Report> = servers.iter().map(|server| Report::collect(cluster, *server)).collect();
+            let definite = reports.iter().flat_map(Report::false_crash_reports).collect();
+            (definite, reports.iter().flat_map(Report::misses_while_healthy).collect())
         });
     }
 
@@ -134,16 +139,16 @@ impl Diagnosis {
         assert!(unknown.is_empty(), "misses of the diagnosis: {unknown:#?}");
     }
 
-    /// Repeats a survey until it finds nothing transient. Lasting misses count at once, transient ones at the deadline.
+    /// Repeats a survey until it finds nothing transient. Definite misses count immediately, transient ones at the deadline.
     fn poll(&mut self, state: &str, deadline: Duration, mut survey: impl FnMut() -> (Vec<Miss>, Vec<Miss>)) {
         let start = Instant::now();
-        let (remaining, took) = wait_for("the end of the diagnosis check", Duration::MAX, || {
-            let (lasting, transient) = survey();
-            self.record(state, lasting);
+        let (remaining, elapsed) = wait_for("the end of the diagnosis check", Duration::MAX, || {
+            let (definite, transient) = survey();
+            self.record(state, definite);
             (transient.is_empty() || start.elapsed() > deadline).then_some(transient)
         });
         self.record(state, remaining);
-        eprintln!("diagnosis checked in {took:.1?}: {state}");
+        eprintln!("diagnosis checked in {elapsed:.1?}: {state}");
     }
 
     fn record(&mut self, state: &str, misses: Vec<Miss>) {
@@ -168,12 +173,13 @@ impl Drop for Diagnosis {
 
 impl Report {
     /// The commands run on the server's machine, so that they share its view of a partition.
-    fn take(cluster: &Cluster, server: u8) -> Report {
-        let run = |arguments: &[&str]| {
-            let ran = cluster.orca(server, &[arguments, &["--json"]].concat());
-            Ran { command: format!("orca {} on n{server}", arguments.join(" ")), ..ran }
-        };
-        Report { status: run(&["status"]), why: run(&["why", "it/"]), ask: run(&["ask"]), doctor: run(&["doctor"]) }
+    fn collect(cluster: &Cluster, server: u8) -> Report {
+        Report {
+            status: run_json(cluster, server, &["status"]),
+            why: run_json(cluster, server, &["why", "it/"]),
+            ask: run_json(cluster, server, &["ask"]),
+            doctor: run_json(cluster, server, &["doctor"]),
+        }
     }
 
     fn findings(&self) -> Vec<Value> {
@@ -186,10 +192,10 @@ impl Report {
         let has_passed = !checks.is_empty() && checks.iter().all(|check| check["outcome"] == "passed");
         let status = self.findings().iter().map(|finding| text(&finding["cause"])).collect();
         let ask = items(&self.ask, "/answer/causes").iter().map(|cause| text(&cause["text"])).collect();
+
         // `doctor` shows some warnings as notes, with their code as the subject.
         let codes: Vec<String> = self.findings().iter().map(|finding| text(&finding["code"])).collect();
-        let is_problem = |finding: &Value| finding["ok"] == false || codes.contains(&text(&finding["subject"]));
-        let failed = items(&self.doctor, "/findings").into_iter().filter(is_problem);
+        let failed = items(&self.doctor, "/findings").into_iter().filter(|finding| is_problem(finding, &codes));
         let doctor = failed.map(|finding| format!("{}: {}", text(&finding["subject"]), text(&finding["message"])));
         [
             Verdict::new("status", &self.status, status, has_passed),
@@ -200,17 +206,19 @@ impl Report {
 
     /// The verdict of `why` for each service.
     fn services(&self) -> Vec<(String, Verdict<'_>)> {
-        let verdict = |line: &Value| {
-            // For some minutes after a restart of its machine, a running service still shows that event.
-            let is_over = line["state"] == "running" && line["diagnosis"]["code"] == "ended-with-engine";
-            let cause = line["diagnosis"]["cause"].as_str().filter(|_| !is_over);
-            // Without a quorum, the cause is a failed check.
-            let failed = line["checks"].as_array().into_iter().flatten().filter(|check| check["outcome"] == "failed");
-            let failed = failed.map(|check| text(&check["detail"]));
-            let causes = cause.map(str::to_owned).into_iter().chain(failed).collect();
-            (text(&line["service"]), Verdict::new("why", &self.why, causes, line["state"] == "running"))
-        };
-        objects(&self.why).iter().map(verdict).collect()
+        objects(&self.why).iter().map(|line| self.service_verdict(line)).collect()
+    }
+
+    /// The name of the service in one line of the output of `why`, and its verdict.
+    fn service_verdict(&self, line: &Value) -> (String, Verdict<'_>) {
+        // For some minutes after a restart of its machine, a running service still shows that event.
+        let is_past_event = line["state"] == "running" && line["diagnosis"]["code"] == "ended-with-engine";
+        let cause = line["diagnosis"]["cause"].as_str().filter(|_| !is_past_event);
+        // Without a quorum, the cause is a failed check.
+        let failed = line["checks"].as_array().into_iter().flatten().filter(|check| check["outcome"] == "failed");
+        let failed = failed.map(|check| text(&check["detail"]));
+        let causes = cause.map(str::to_owned).into_iter().chain(failed).collect();
+        (text(&line["service"]), Verdict::new("why", &self.why, causes, line["state"] == "running"))
     }
 
     fn all_verdicts(&self) -> impl Iterator<Item = Verdict<'_>> {
@@ -219,7 +227,8 @@ impl Report {
 
     fn misses_while_broken(&self, causes: &[Cause]) -> Vec<Miss> {
         let mut misses = Vec::new();
-        let (services, findings) = (self.services(), self.findings());
+        let services = self.services();
+        let findings = self.findings();
         let has_codes = causes.iter().all(|cause| findings.iter().any(|finding| finding["code"] == cause.code));
         for verdict in self.verdicts() {
             let is_complete = match verdict.command {
@@ -231,21 +240,21 @@ impl Report {
             let is_first = causes.iter().any(|cause| verdict.starts_with(cause));
             misses.extend(verdict.miss_while_broken(is_first && is_complete));
         }
+
         if services.is_empty() {
             misses.push(Miss { command: "why", kind: MissKind::WrongCause, output: self.why.to_string() });
         }
+
         for (service, verdict) in services {
-            let is_affected = |finding: &Value| {
-                finding["services"].as_array().into_iter().flatten().any(|name| name.as_str() == Some(service.as_str()))
-            };
             match causes.iter().find(|cause| cause.service == service.strip_prefix("it/")) {
                 Some(cause) => misses.extend(verdict.miss_while_broken(verdict.starts_with(cause))),
-                None if verdict.is_healthy && findings.iter().any(is_affected) => {
+                None if verdict.is_healthy && findings.iter().any(|finding| affects(finding, &service)) => {
                     misses.push(verdict.miss(MissKind::Disagreement));
                 }
                 None => {}
             }
         }
+
         misses
     }
 
@@ -258,29 +267,45 @@ impl Report {
         misses
     }
 
-    fn blame(&self) -> Vec<Miss> {
-        let blaming = self.all_verdicts().filter(|verdict| verdict.causes.iter().any(|cause| has_terms(cause, CRASH)));
+    /// The verdicts that wrongly report a crash of an application.
+    fn false_crash_reports(&self) -> Vec<Miss> {
+        let blaming =
+            self.all_verdicts().filter(|verdict| verdict.causes.iter().any(|cause| has_terms(cause, CRASH_TERMS)));
         blaming.map(|verdict| verdict.miss(MissKind::BlamedApplication)).collect()
     }
 }
 
+/// Whether a finding of `doctor` has failed, or corresponds to a finding of `status`.
+fn is_problem(finding: &Value, status_codes: &[String]) -> bool {
+    finding["ok"] == false || status_codes.contains(&text(&finding["subject"]))
+}
+
+fn affects(finding: &Value, service: &str) -> bool {
+    finding["services"].as_array().into_iter().flatten().any(|name| name.as_str() == Some(service))
+}
+
+fn run_json(cluster: &Cluster, server: u8, arguments: &[&str]) -> Ran {
+    let output = cluster.orca(server, &[arguments, &["--json"]].concat());
+    Ran { command: format!("orca {} on n{server}", arguments.join(" ")), ..output }
+}
+
 impl<'a> Verdict<'a> {
-    fn new(command: &'static str, ran: &'a Ran, causes: Vec<String>, has_passed: bool) -> Verdict<'a> {
-        let is_healthy = ran.code == 0 && has_passed && causes.is_empty();
-        Verdict { command, ran, causes, is_healthy }
+    fn new(command: &'static str, output: &'a Ran, causes: Vec<String>, has_passed: bool) -> Verdict<'a> {
+        let is_healthy = output.code == 0 && has_passed && causes.is_empty();
+        Verdict { command, output, causes, is_healthy }
     }
 
     fn starts_with(&self, cause: &Cause) -> bool {
         self.causes.first().is_some_and(|first| cause.matches(first))
     }
 
-    fn miss_while_broken(&self, is_right: bool) -> Option<Miss> {
+    fn miss_while_broken(&self, is_correct: bool) -> Option<Miss> {
         let kind = if self.is_healthy { MissKind::FalseHealthy } else { MissKind::WrongCause };
-        (!is_right).then(|| self.miss(kind))
+        (!is_correct).then(|| self.miss(kind))
     }
 
     fn miss(&self, kind: MissKind) -> Miss {
-        Miss { command: self.command, kind, output: self.ran.to_string() }
+        Miss { command: self.command, kind, output: self.output.to_string() }
     }
 }
 
@@ -290,12 +315,12 @@ fn has_terms(description: &str, terms: &str) -> bool {
 }
 
 /// The JSON objects that a command printed. A command that failed prints none.
-fn objects(ran: &Ran) -> Vec<Value> {
-    ran.stdout.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+fn objects(output: &Ran) -> Vec<Value> {
+    output.stdout.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
 }
 
-fn items(ran: &Ran, pointer: &str) -> Vec<Value> {
-    objects(ran).first().and_then(|object| object.pointer(pointer)?.as_array().cloned()).unwrap_or_default()
+fn items(output: &Ran, pointer: &str) -> Vec<Value> {
+    objects(output).first().and_then(|object| object.pointer(pointer)?.as_array().cloned()).unwrap_or_default()
 }
 
 fn text(value: &Value) -> String {

@@ -40,6 +40,7 @@ impl Dialog {
         line.map_or_else(|error| format!("no response: {error}"), |line| line.trim().to_owned())
     }
 
+    /// Sends a line and returns the response.
     pub fn ask(&mut self, line: &str) -> String {
         self.send(line);
         self.receive()

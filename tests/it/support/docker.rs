@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::node::Node;
-use super::ran::Running;
+use super::process::Running;
 
 /// Runs `docker`, which must succeed, and returns its output.
 #[track_caller]

@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 use super::node::signal;
-use super::ran::Running;
+use super::process::Running;
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
 /// Addresses outside Docker's default pools that no other test engine uses. Two engines with one pool can choose the
@@ -26,18 +26,20 @@ struct AddressPool {
 
 impl AddressPool {
     fn claim() -> AddressPool {
-        let claim = |index: u8| {
-            let name = SocketAddr::from_abstract_name(format!("orca-test-engine-{index}")).unwrap();
-            let lock = UnixListener::bind_addr(&name).ok()?;
-            Some(AddressPool { option: format!("base=10.213.{}.0/20,size=24", index * 16), _lock: lock })
-        };
-        (0..16).find_map(claim).expect("fewer than 16 test engines run")
+        (0..16).find_map(try_claim).expect("fewer than 16 test engines run")
     }
+}
+
+/// Returns `None` if another engine uses the pool with this index.
+fn try_claim(index: u8) -> Option<AddressPool> {
+    let name = SocketAddr::from_abstract_name(format!("orca-test-engine-{index}")).unwrap();
+    let lock = UnixListener::bind_addr(&name).ok()?;
+    Some(AddressPool { option: format!("base=10.213.{}.0/20,size=24", index * 16), _lock: lock })
 }
 
 #[derive(Debug)]
 pub struct Engine {
-    /// Short: a socket's path has 107 bytes at most.
+    /// Its path must be short, because a socket's path has at most 107 bytes.
     directory: TempDir,
     addresses: AddressPool,
     keeps_containers: bool,
@@ -55,6 +57,7 @@ impl Engine {
         let key = engine.path("key.json");
         fs::write(engine.path("daemon.json"), format!("{{\"deprecated-key-path\":{key:?}}}")).unwrap();
         engine.boot();
+
         let archive = engine.path("images.tar");
         super::docker(&["save", "--output", archive.to_str().unwrap(), "orca-test/app:1", "orca-test/app:2"]);
         engine.docker(&["load", "--quiet", "--input", archive.to_str().unwrap()]);
@@ -70,9 +73,10 @@ impl Engine {
     #[track_caller]
     pub fn boot(&mut self) {
         // With these files of a killed engine, the new one would wait for a containerd that is gone.
-        for left in ["docker.pid", "exec/containerd/containerd.pid"] {
-            drop(fs::remove_file(self.path(left)));
+        for leftover in ["docker.pid", "exec/containerd/containerd.pid"] {
+            drop(fs::remove_file(self.path(leftover)));
         }
+
         let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
         let mut command = Command::new("dockerd");
         command.arg("--config-file").arg(self.path("daemon.json"));
@@ -81,18 +85,19 @@ impl Engine {
         command.args(["--bridge", "none", "--default-address-pool", &self.addresses.option]);
         command.args(["--iptables=false", "--ip6tables=false", "--ip-forward=false"]);
         command.arg(format!("--live-restore={}", self.keeps_containers));
+
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).process_group(0);
         self.process = Some(command.spawn().unwrap());
-        wait_until("an answer of the test's own engine", WAIT_TIMEOUT, || self.answers());
+        wait_until("an answer of the test's own engine", WAIT_TIMEOUT, || self.is_responding());
     }
 
-    fn answers(&self) -> bool {
+    fn is_responding(&self) -> bool {
         let mut command = self.command();
         command.args(["version"]).stdout(Stdio::null()).stderr(Stdio::null());
         command.status().is_ok_and(|status| status.success())
     }
 
-    /// SIGKILL: the engine is gone, its containers are not.
+    /// Sends SIGKILL to the engine. Its containers keep running.
     pub fn kill9(&mut self) {
         let mut process = self.process.take().expect("the engine runs");
         process.kill().unwrap();
@@ -131,6 +136,7 @@ impl Drop for Engine {
         if self.process.is_none() && !std::thread::panicking() {
             self.boot();
         }
+
         if let Some(mut process) = self.process.take() {
             // Remove the containers first, because they would outlive the engine.
             let list = self.command().args(["ps", "--all", "--quiet"]).output();
@@ -139,10 +145,12 @@ impl Drop for Engine {
             if !ids.is_empty() {
                 drop(self.command().args(["rm", "--force", "--volumes"]).args(ids).output());
             }
+
             drop(self.command().args(["network", "prune", "--force"]).output());
             signal(process.id(), "TERM");
             drop(process.wait());
         }
+
         if std::thread::panicking() {
             eprintln!("--- the log of the test's own engine\n{}", tail(&self.path("log")));
         }
@@ -169,6 +177,7 @@ fn tail(path: &Path) -> String {
 
 #[test]
 fn concurrent_engines_have_different_address_pools() {
-    let (first, second) = (AddressPool::claim(), AddressPool::claim());
+    let first = AddressPool::claim();
+    let second = AddressPool::claim();
     assert_ne!(first.option, second.option);
 }

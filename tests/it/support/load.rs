@@ -6,7 +6,7 @@
 //! WebSockets with a close frame. They never retry.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,12 +23,12 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
 /// The response timeout.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
-/// Failures that a report shows.
-const SHOWN_MAX: usize = 8;
-/// Addresses that clients connect from, all of this machine: 127.1.1.1 and those that follow it.
-const SOURCES: u64 = 64;
-const SOURCE_FIRST: u32 = 0x7f01_0101;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The number of failures that a report shows.
+const FAILURES_SHOWN_MAX: usize = 8;
+/// Clients connect from this many loopback addresses: 127.1.1.1 and those that follow it.
+const SOURCE_ADDRESS_COUNT: u64 = 64;
+const FIRST_SOURCE_ADDRESS: u32 = 0x7f01_0101;
 const CLOSE: u8 = 8;
 const TEXT: u8 = 1;
 const SERVICE_RESTART: u16 = 1012;
@@ -99,17 +99,17 @@ pub enum Outcome {
     /// A complete response. For a WebSocket: every message was echoed, and the client initiated the close.
     Answered { status: u16 },
     /// No connection: the request was not sent.
-    Refused { why: String },
+    Refused { reason: String },
     /// The connection broke or was closed by the server before the response was complete.
     Cut {
         /// The WebSocket handshake had completed, so the proxy counts it with status 101.
         opened: bool,
-        why: String,
+        reason: String,
     },
     /// A WebSocket that the server closed cleanly with 1012 because its replica is draining. The client reconnects.
     Moved,
     /// No complete response within the timeout.
-    Silent,
+    TimedOut,
 }
 
 /// One request, or one WebSocket from its handshake to its end.
@@ -129,7 +129,7 @@ pub struct Record {
 #[derive(Debug, Clone, Default)]
 pub struct Tally {
     pub records: Vec<Record>,
-    /// Messages that came back.
+    /// The number of WebSocket messages that were echoed.
     pub echoes: u64,
 }
 
@@ -145,7 +145,7 @@ struct Clients {
     target: Target,
     rates: Rates,
     tally: Arc<Mutex<Tally>>,
-    /// With the time at which each was opened.
+    /// The idle keep-alive connections, with the time at which each was opened.
     idle: Arc<Mutex<VecDeque<(Instant, Connection)>>>,
     number: Arc<AtomicU64>,
     stopped: watch::Receiver<bool>,
@@ -176,9 +176,9 @@ impl Load {
 
     /// Waits for this many more responses.
     #[track_caller]
-    pub fn go_on(&self, more: usize) {
-        let desired = self.answered() + more;
-        wait_until(&format!("{more} more answers"), WAIT_TIMEOUT, || self.answered() >= desired);
+    pub fn go_on(&self, count: usize) {
+        let desired = self.answered() + count;
+        wait_until(&format!("{count} more answers"), WAIT_TIMEOUT, || self.answered() >= desired);
     }
 
     /// Stops sending, waits for the requests in flight and returns the complete tally.
@@ -193,53 +193,57 @@ impl Load {
 impl Clients {
     async fn run(self) {
         let mut clients = JoinSet::new();
-        clients.spawn(self.clone().steady(Kind::KeepAlive, self.rates.keep_alive));
-        clients.spawn(self.clone().steady(Kind::Close, self.rates.close));
+        clients.spawn(self.clone().send_at_rate(Kind::KeepAlive, self.rates.keep_alive));
+        clients.spawn(self.clone().send_at_rate(Kind::Close, self.rates.close));
         for number in 0..self.rates.web_sockets {
-            clients.spawn(self.clone().web_sockets(number));
+            clients.spawn(self.clone().run_web_socket_client(number));
         }
-        while let Some(ended) = clients.join_next().await {
-            ended.unwrap();
+
+        while let Some(result) = clients.join_next().await {
+            result.unwrap();
         }
     }
 
     /// Sends `rate` requests per second.
-    async fn steady(mut self, kind: Kind, rate: u32) {
+    async fn send_at_rate(mut self, kind: Kind, rate: u32) {
         if rate == 0 {
             return;
         }
+
         let mut ticks = interval(Duration::from_secs(1) / rate);
         // Catch up on requests that a busy machine delayed.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
-        let mut under_way = JoinSet::new();
+
+        let mut in_flight = JoinSet::new();
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
                     let clients = self.clone();
-                    under_way.spawn(async move { clients.one(kind).await });
+                    in_flight.spawn(async move { clients.send_and_record(kind).await });
                 }
-                Some(ended) = under_way.join_next() => ended.unwrap(),
+                Some(result) = in_flight.join_next() => result.unwrap(),
                 _ = self.stopped.changed() => break,
             }
         }
-        while let Some(ended) = under_way.join_next().await {
-            ended.unwrap();
+
+        while let Some(result) = in_flight.join_next().await {
+            result.unwrap();
         }
         self.idle.lock().unwrap().clear();
     }
 
-    async fn one(&self, kind: Kind) {
+    async fn send_and_record(&self, kind: Kind) {
         let begun = Instant::now();
-        let kept = if kind == Kind::KeepAlive { self.kept() } else { None };
-        let connected = kept.as_ref().map_or(begun, |(connected, _)| *connected);
-        let (outcome, body) = match timeout(ANSWER_MAX, self.request(kind, kept)).await {
+        let reused = if kind == Kind::KeepAlive { self.take_idle_connection() } else { None };
+        let connected = reused.as_ref().map_or(begun, |(connected, _)| *connected);
+        let (outcome, body) = match timeout(RESPONSE_TIMEOUT, self.request(kind, reused)).await {
             Ok(Ok(response)) => {
                 let text = String::from_utf8_lossy(&response.body);
                 let line = (response.status == 200).then(|| text.lines().next().unwrap_or_default().to_owned());
                 (Outcome::Answered { status: response.status }, line)
             }
             Ok(Err(outcome)) => (outcome, None),
-            Err(_) => (Outcome::Silent, None),
+            Err(_) => (Outcome::TimedOut, None),
         };
         self.record(Record { kind, connected, begun, ended: Instant::now(), outcome, body });
     }
@@ -249,15 +253,15 @@ impl Clients {
     }
 
     /// An idle connection that the server has not closed.
-    fn kept(&self) -> Option<(Instant, Connection)> {
+    fn take_idle_connection(&self) -> Option<(Instant, Connection)> {
         let mut idle = self.idle.lock().unwrap();
         std::iter::from_fn(|| idle.pop_front()).find(|(_, connection)| is_open(connection.get_ref()))
     }
 
     /// Connects from one of many addresses, to simulate many clients, because the proxy limits each client.
     async fn connect(&self) -> Result<TcpStream, Outcome> {
-        let number = self.number.fetch_add(1, Ordering::Relaxed) % SOURCES;
-        let from = Ipv4Addr::from_bits(SOURCE_FIRST + u32::try_from(number).expect("there are few sources"));
+        let number = self.number.fetch_add(1, Ordering::Relaxed) % SOURCE_ADDRESS_COUNT;
+        let from = Ipv4Addr::from_bits(FIRST_SOURCE_ADDRESS + u32::try_from(number).expect("there are few sources"));
         let connected = async {
             let socket = TcpSocket::new_v4()?;
             if self.target.address.ip().is_loopback() {
@@ -265,45 +269,51 @@ impl Clients {
             }
             socket.connect(self.target.address).await
         };
-        connected.await.map_err(|error| Outcome::Refused { why: error.to_string() })
+
+        connected.await.map_err(|error| Outcome::Refused { reason: error.to_string() })
     }
 
-    async fn request(&self, kind: Kind, kept: Option<(Instant, Connection)>) -> Result<Response, Outcome> {
-        let (connected, mut connection) = match kept {
-            Some(kept) => kept,
+    async fn request(&self, kind: Kind, reused: Option<(Instant, Connection)>) -> Result<Response, Outcome> {
+        let (connected, mut connection) = match reused {
+            Some(reused) => reused,
             None => (Instant::now(), BufReader::new(self.connect().await?)),
         };
+
         let Target { host, path, .. } = &self.target;
-        let wish = if kind == Kind::Close { "close" } else { "keep-alive" };
-        let head = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: {wish}\r\n\r\n");
-        let response =
-            exchange(&mut connection, head.as_bytes()).await.map_err(|why| Outcome::Cut { opened: false, why })?;
-        if kind == Kind::KeepAlive && response.keeps {
+        let connection_option = if kind == Kind::Close { "close" } else { "keep-alive" };
+        let head = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: {connection_option}\r\n\r\n");
+        let response = exchange(&mut connection, head.as_bytes())
+            .await
+            .map_err(|error| Outcome::Cut { opened: false, reason: error.to_string() })?;
+        if kind == Kind::KeepAlive && response.is_reusable {
             self.idle.lock().unwrap().push_back((connected, connection));
         }
+
         Ok(response)
     }
 
     /// Opens WebSockets one after another until the load stops.
-    async fn web_sockets(self, client: u32) {
+    async fn run_web_socket_client(self, client: u32) {
         // Stagger the clients, so that some WebSockets open and some close at any time.
         let share = self.rates.web_socket_life * client / self.rates.web_sockets;
-        let mut life = self.rates.web_socket_life - share / 2;
+        let mut lifetime = self.rates.web_socket_life - share / 2;
         while !*self.stopped.borrow() {
             let begun = Instant::now();
-            let outcome = self.web_socket(life).await;
+            let outcome = self.run_web_socket(lifetime).await;
             let refused = matches!(outcome, Outcome::Refused { .. });
             let kind = Kind::WebSocket;
             self.record(Record { kind, connected: begun, begun, ended: Instant::now(), outcome, body: None });
+
             if refused {
-                // As a browser does: not in a tight loop.
+                // Like a browser, the client does not reconnect in a tight loop.
                 sleep(Duration::from_millis(50)).await;
             }
-            life = self.rates.web_socket_life;
+
+            lifetime = self.rates.web_socket_life;
         }
     }
 
-    async fn web_socket(&self, life: Duration) -> Outcome {
+    async fn run_web_socket(&self, lifetime: Duration) -> Outcome {
         let stream = match self.connect().await {
             Ok(stream) => stream,
             Err(refused) => return refused,
@@ -314,24 +324,26 @@ impl Clients {
              sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n",
             self.target.host
         );
-        let opened = timeout(ANSWER_MAX, exchange(&mut connection, head.as_bytes())).await;
+        let opened = timeout(RESPONSE_TIMEOUT, exchange(&mut connection, head.as_bytes())).await;
+
         match opened {
-            Err(_) => return Outcome::Silent,
-            Ok(Err(why)) => return Outcome::Cut { opened: false, why },
+            Err(_) => return Outcome::TimedOut,
+            Ok(Err(error)) => return Outcome::Cut { opened: false, reason: error.to_string() },
             Ok(Ok(Response { status: 101, .. })) => {}
             Ok(Ok(Response { status, .. })) => return Outcome::Answered { status },
         }
-        match timeout(life + ANSWER_MAX, self.talk(&mut connection, life)).await {
-            Ok(Ok(Closed::ByUs)) => Outcome::Answered { status: 101 },
-            Ok(Ok(Closed::ToMove)) => Outcome::Moved,
-            Ok(Err(why)) => Outcome::Cut { opened: true, why },
-            Err(_) => Outcome::Silent,
+
+        match timeout(lifetime + RESPONSE_TIMEOUT, self.exchange_messages(&mut connection, lifetime)).await {
+            Ok(Ok(Closed::ByClient)) => Outcome::Answered { status: 101 },
+            Ok(Ok(Closed::ForReconnect)) => Outcome::Moved,
+            Ok(Err(error)) => Outcome::Cut { opened: true, reason: error.to_string() },
+            Err(_) => Outcome::TimedOut,
         }
     }
 
     /// Each message must be echoed, in order, before the next is sent. Then the client closes and the server confirms.
-    async fn talk(&self, connection: &mut Connection, life: Duration) -> Result<Closed, String> {
-        let until = Instant::now() + life;
+    async fn exchange_messages(&self, connection: &mut Connection, lifetime: Duration) -> io::Result<Closed> {
+        let until = Instant::now() + lifetime;
         let mut stopped = self.stopped.clone();
         let mut ticks = interval(self.rates.message_every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -341,54 +353,56 @@ impl Clients {
             send_frame(connection, TEXT, message.as_bytes()).await?;
             match receive_frame(connection).await? {
                 (TEXT, payload) if payload == message.as_bytes() => self.tally.lock().unwrap().echoes += 1,
-                (TEXT, payload) => return Err(format!("`{message}` came back as {payload:?}")),
-                (CLOSE, payload) => return move_on(connection, &payload).await,
-                (opcode, _) => return Err(format!("a frame of kind {opcode}")),
+                (TEXT, payload) => return Err(io::Error::other(format!("`{message}` came back as {payload:?}"))),
+                (CLOSE, payload) => return confirm_server_close(connection, &payload).await,
+                (opcode, _) => return Err(io::Error::other(format!("a frame of kind {opcode}"))),
             }
+
             // This also detects a close by the server between two messages.
             tokio::select! {
                 _ = ticks.tick() => {}
                 _ = stopped.changed() => {}
-                end = connection.fill_buf() => match end {
-                    Ok([]) => return Err("ended between two messages".to_owned()),
+                result = connection.fill_buf() => match result {
+                    Ok([]) => return Err(io::Error::other("ended between two messages")),
                     Ok(_) => match receive_frame(connection).await? {
-                        (CLOSE, payload) => return move_on(connection, &payload).await,
-                        unasked => return Err(format!("an unasked-for frame {unasked:?}")),
+                        (CLOSE, payload) => return confirm_server_close(connection, &payload).await,
+                        unexpected => return Err(io::Error::other(format!("an unasked-for frame {unexpected:?}"))),
                     },
-                    Err(error) => return Err(error.to_string()),
+                    Err(error) => return Err(error),
                 },
             }
         }
+
         send_frame(connection, CLOSE, &1000u16.to_be_bytes()).await?;
         match receive_frame(connection).await? {
-            (CLOSE, _) => Ok(Closed::ByUs),
-            (opcode, _) => Err(format!("a frame of kind {opcode} for our close")),
+            (CLOSE, _) => Ok(Closed::ByClient),
+            (opcode, _) => Err(io::Error::other(format!("a frame of kind {opcode} for our close"))),
         }
     }
 }
 
 /// The kind of clean close of a WebSocket.
 enum Closed {
-    ByUs,
-    ToMove,
+    ByClient,
+    ForReconnect,
 }
 
 /// Replies to the server's close frame, after which the server must close the connection.
-async fn move_on(connection: &mut Connection, payload: &[u8]) -> Result<Closed, String> {
+async fn confirm_server_close(connection: &mut Connection, payload: &[u8]) -> io::Result<Closed> {
     if !payload.starts_with(&SERVICE_RESTART.to_be_bytes()) {
-        return Err(format!("closed by the server with {payload:?}"));
+        return Err(io::Error::other(format!("closed by the server with {payload:?}")));
     }
     send_frame(connection, CLOSE, payload).await?;
     match connection.read_u8().await {
-        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(Closed::ToMove),
-        end => Err(format!("not closed after 1012, but {end:?}")),
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(Closed::ForReconnect),
+        result => Err(io::Error::other(format!("not closed after 1012, but {result:?}"))),
     }
 }
 
 /// Whether neither data nor EOF has arrived. Queries the kernel, because the runtime may not have seen the event yet.
 fn is_open(stream: &TcpStream) -> bool {
-    let same = stream.as_fd().try_clone_to_owned().map(std::net::TcpStream::from).unwrap();
-    same.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    let duplicate = stream.as_fd().try_clone_to_owned().map(std::net::TcpStream::from).unwrap();
+    duplicate.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
 #[derive(Debug)]
@@ -396,63 +410,78 @@ struct Response {
     status: u16,
     body: Vec<u8>,
     /// The connection can take another request.
-    keeps: bool,
+    is_reusable: bool,
 }
 
-async fn exchange(connection: &mut Connection, head: &[u8]) -> Result<Response, String> {
-    let failed = |error: std::io::Error| error.to_string();
-    connection.get_mut().write_all(head).await.map_err(failed)?;
+async fn exchange(connection: &mut Connection, head: &[u8]) -> io::Result<Response> {
+    connection.get_mut().write_all(head).await?;
     let mut head = String::new();
     loop {
         let before = head.len();
-        if connection.read_line(&mut head).await.map_err(failed)? == 0 {
+        if connection.read_line(&mut head).await? == 0 {
             let when = if head.is_empty() { "before the answer" } else { "in the answer's head" };
-            return Err(format!("ended {when}"));
+            return Err(io::Error::other(format!("ended {when}")));
         }
         if matches!(&head[before..], "\r\n" | "\n") {
             break;
         }
     }
-    let status =
-        head.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(|| format!("no answer: {head}"))?;
-    let field = |name: &str| {
-        head.lines().skip(1).find_map(|line| {
-            let (key, value) = line.split_once(':')?;
-            key.eq_ignore_ascii_case(name).then(|| value.trim().to_ascii_lowercase())
-        })
-    };
-    let closes = field("connection").is_some_and(|value| value == "close");
-    let chunked = field("transfer-encoding").is_some_and(|value| value.contains("chunked"));
-    let length = field("content-length").and_then(|value| value.parse::<usize>().ok());
+
+    let status = head
+        .split(' ')
+        .nth(1)
+        .and_then(|code| code.parse().ok())
+        .ok_or_else(|| io::Error::other(format!("no answer: {head}")))?;
+
+    let closes = header_value(&head, "connection").is_some_and(|value| value == "close");
+    let chunked = header_value(&head, "transfer-encoding").is_some_and(|value| value.contains("chunked"));
+    let length = header_value(&head, "content-length").and_then(|value| value.parse::<usize>().ok());
     let mut body = Vec::new();
-    let keeps = match (status, chunked, length) {
+    let is_reusable = match (status, chunked, length) {
         (101 | 204 | 304, _, _) => true,
         (_, true, _) => {
-            chunks(connection, &mut body).await?;
+            read_chunked_body(connection, &mut body).await?;
             true
         }
         (_, false, Some(length)) => {
             body.resize(length, 0);
-            connection.read_exact(&mut body).await.map_err(|error| format!("in the answer's body: {error}"))?;
+            connection
+                .read_exact(&mut body)
+                .await
+                .map_err(|error| io::Error::other(format!("in the answer's body: {error}")))?;
             true
         }
         (_, false, None) => {
-            connection.read_to_end(&mut body).await.map_err(failed)?;
+            connection.read_to_end(&mut body).await?;
             false
         }
     };
-    Ok(Response { status, body, keeps: keeps && !closes })
+
+    Ok(Response { status, body, is_reusable: is_reusable && !closes })
 }
 
-async fn chunks(connection: &mut Connection, body: &mut Vec<u8>) -> Result<(), String> {
+/// The value of a header field, in lower case.
+fn header_value(head: &str, name: &str) -> Option<String> {
+    head.lines().skip(1).find_map(|line| {
+        let (key, value) = line.split_once(':')?;
+        key.eq_ignore_ascii_case(name).then(|| value.trim().to_ascii_lowercase())
+    })
+}
+
+async fn read_chunked_body(connection: &mut Connection, body: &mut Vec<u8>) -> io::Result<()> {
     loop {
         let mut line = String::new();
-        connection.read_line(&mut line).await.map_err(|error| error.to_string())?;
-        let size = usize::from_str_radix(line.trim(), 16).map_err(|_| "ended in the answer's body".to_owned())?;
-        let begin = body.len();
-        body.resize(begin + size + 2, 0);
-        connection.read_exact(&mut body[begin..]).await.map_err(|error| format!("in a chunk: {error}"))?;
-        body.truncate(begin + size);
+        connection.read_line(&mut line).await?;
+        let size =
+            usize::from_str_radix(line.trim(), 16).map_err(|_| io::Error::other("ended in the answer's body"))?;
+        let chunk_start = body.len();
+        body.resize(chunk_start + size + 2, 0);
+        connection
+            .read_exact(&mut body[chunk_start..])
+            .await
+            .map_err(|error| io::Error::other(format!("in a chunk: {error}")))?;
+
+        body.truncate(chunk_start + size);
         if size == 0 {
             return Ok(());
         }
@@ -460,18 +489,18 @@ async fn chunks(connection: &mut Connection, body: &mut Vec<u8>) -> Result<(), S
 }
 
 /// Client frames must be masked. A zero mask leaves the payload unchanged.
-async fn send_frame(connection: &mut Connection, opcode: u8, payload: &[u8]) -> Result<(), String> {
+async fn send_frame(connection: &mut Connection, opcode: u8, payload: &[u8]) -> io::Result<()> {
     let length = u8::try_from(payload.len()).ok().filter(|length| *length < 126).expect("messages are short");
     let frame = [&[0x80 | opcode, 0x80 | length, 0, 0, 0, 0], payload].concat();
-    connection.get_mut().write_all(&frame).await.map_err(|error| error.to_string())
+    connection.get_mut().write_all(&frame).await
 }
 
-async fn receive_frame(connection: &mut Connection) -> Result<(u8, Vec<u8>), String> {
-    let ended = |error: std::io::Error| format!("no frame: {error}");
+async fn receive_frame(connection: &mut Connection) -> io::Result<(u8, Vec<u8>)> {
+    let frame_error = |error: io::Error| io::Error::other(format!("no frame: {error}"));
     let mut head = [0; 2];
-    connection.read_exact(&mut head).await.map_err(ended)?;
+    connection.read_exact(&mut head).await.map_err(frame_error)?;
     let mut payload = vec![0; usize::from(head[1] & 0x7f)];
-    connection.read_exact(&mut payload).await.map_err(ended)?;
+    connection.read_exact(&mut payload).await.map_err(frame_error)?;
     Ok((head[0] & 0x0f, payload))
 }
 
@@ -486,7 +515,7 @@ impl Tally {
         self.records.iter().filter(|record| record.is_good()).count()
     }
 
-    /// All others.
+    /// The number of requests that did not succeed.
     pub fn failed(&self) -> usize {
         self.failures().count()
     }
@@ -499,7 +528,7 @@ impl Tally {
         self.records.iter().filter(move |record| record.kind == kind)
     }
 
-    /// How often each body came, by its first line.
+    /// The number of responses with each body, by its first line.
     pub fn bodies(&self) -> BTreeMap<&str, usize> {
         let mut bodies = BTreeMap::new();
         for body in self.records.iter().filter_map(|record| record.body.as_deref()) {
@@ -520,23 +549,27 @@ impl Tally {
 
     /// The number of responses with a status of this class, from 1 to 5.
     pub fn statuses(&self, class: u16) -> usize {
-        let is_it = |record: &&Record| match record.outcome {
-            Outcome::Answered { status } => status / 100 == class,
-            Outcome::Cut { opened, .. } => opened && class == 1,
-            Outcome::Moved => class == 1,
-            Outcome::Refused { .. } | Outcome::Silent => false,
-        };
-        self.records.iter().filter(is_it).count()
+        self.records.iter().filter(|record| has_status_class(&record.outcome, class)).count()
     }
 
     /// Successful plain requests per second, from the start of the first to the last.
     pub fn rate(&self) -> f64 {
         let plain = || self.records.iter().filter(|record| record.kind != Kind::WebSocket);
-        let (first, last) = (plain().map(|record| record.begun).min(), plain().map(|record| record.begun).max());
+        let first = plain().map(|record| record.begun).min();
+        let last = plain().map(|record| record.begun).max();
         match (first, last) {
             (Some(first), Some(last)) if last > first => plain().count() as f64 / (last - first).as_secs_f64(),
             _ => 0.0,
         }
+    }
+}
+
+fn has_status_class(outcome: &Outcome, class: u16) -> bool {
+    match *outcome {
+        Outcome::Answered { status } => status / 100 == class,
+        Outcome::Cut { opened, .. } => opened && class == 1,
+        Outcome::Moved => class == 1,
+        Outcome::Refused { .. } | Outcome::TimedOut => false,
     }
 }
 
@@ -556,22 +589,27 @@ impl fmt::Display for Tally {
         for record in &self.records {
             *outcomes.entry((record.kind, &record.outcome)).or_default() += 1;
         }
+
         write!(f, "{} sent, {:.0}/s, {} failed, {} echoes; ", self.sent(), self.rate(), self.failed(), self.echoes)?;
         // A median of seconds means overload.
         let plain = self.records.iter().filter(|record| record.kind != Kind::WebSocket);
         let mut latencies: Vec<Duration> = plain.map(|record| record.ended - record.begun).collect();
         latencies.sort_unstable();
+
         if let Some(slowest) = latencies.last() {
             write!(f, "median latency {:.3?}, maximum {slowest:.3?}; ", latencies[latencies.len() / 2])?;
         }
+
         for ((kind, outcome), count) in &outcomes {
             write!(f, "{count} x {kind:?} {outcome:?}; ")?;
         }
+
         let begun = self.records.iter().map(|record| record.begun).min();
-        for record in self.failures().take(SHOWN_MAX) {
+        for record in self.failures().take(FAILURES_SHOWN_MAX) {
             let at = begun.map(|begun| record.begun - begun).unwrap_or_default();
             write!(f, "\n  {at:.3?} + {:.3?}: {:?} {:?}", record.ended - record.begun, record.kind, record.outcome)?;
         }
+
         Ok(())
     }
 }

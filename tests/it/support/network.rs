@@ -39,9 +39,9 @@ impl Cluster {
             if paths != previous {
                 eprintln!("paths: {}", Value::Array(paths.clone()));
             }
-            let is_expected =
-                |path: &Value| path["kind"] == kind && path["reason"].as_str().unwrap_or_default().contains(reason);
-            let is_done = paths.len() == count * (count - 1) && paths.iter().all(is_expected);
+
+            let is_done =
+                paths.len() == count * (count - 1) && paths.iter().all(|path| is_expected_path(path, kind, reason));
             previous = paths;
             is_done
         });
@@ -51,19 +51,26 @@ impl Cluster {
     /// process has adopted the tunnel.
     #[track_caller]
     pub fn interrupt_orca(&self, machine: u8, command: &str, meanwhile: impl FnOnce()) {
-        let main_process = || {
-            let shown = self.run(machine, &["systemctl", "show", "--value", "--property=MainPID", "orca"]);
-            shown.succeeded().stdout.trim().to_owned()
-        };
-        let before = main_process();
+        let before = self.main_pid(machine);
         self.run(machine, &["sh", "-c", command]).succeeded();
         meanwhile();
+
         let (process, _) = wait_for("a new process", WAIT_TIMEOUT, || {
-            Some(main_process()).filter(|process| *process != before && process != "0")
+            Some(self.main_pid(machine)).filter(|process| *process != before && process != "0")
         });
         wait_until("the new process to open the tunnel", WAIT_TIMEOUT, || {
             let log = self.run(machine, &["journalctl", "--no-pager", &format!("_PID={process}")]).stdout;
             log.contains("opened the tunnel between nodes")
         });
     }
+
+    /// The main process of the `orca` unit, or `0` if it has none.
+    fn main_pid(&self, machine: u8) -> String {
+        let shown = self.run(machine, &["systemctl", "show", "--value", "--property=MainPID", "orca"]);
+        shown.succeeded().stdout.trim().to_owned()
+    }
+}
+
+fn is_expected_path(path: &Value, kind: &str, reason: &str) -> bool {
+    path["kind"] == kind && path["reason"].as_str().unwrap_or_default().contains(reason)
 }

@@ -1,4 +1,4 @@
-//! A server of a test, and the command line that talks to it.
+//! A server process for a test, and the CLI and HTTP clients that use it.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -14,14 +14,14 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::load::Target;
-use super::ran::{Ran, Running};
+use super::process::{Ran, Running};
 use super::wait::{wait_for, wait_until};
 
 /// The time for a server to report that it is healthy, or why it is not.
-const START_MAX: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// A stopping server first lets requests finish, for at most ten seconds.
-const STOP_MAX: Duration = Duration::from_secs(20);
-const ANSWER_MAX: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Lines of a server's log shown when a test fails.
 const LOG_LINES_SHOWN: usize = 150;
 const PORT_PROXY: u16 = 8080;
@@ -36,7 +36,7 @@ pub struct Setup {
     pub env: Vec<(String, String)>,
     /// More arguments for `orca server`.
     pub arguments: Vec<String>,
-    /// Instead of a directory beside the node's other files.
+    /// The data directory, instead of one beside the node's other files.
     pub data_dir: Option<PathBuf>,
     /// The node name; `n1` by default.
     pub name: Option<String>,
@@ -50,6 +50,7 @@ pub struct Node {
     setup: Setup,
     directory: TempDir,
     address: IpAddr,
+    /// The ports of the proxy and of the control plane.
     ports: (u16, u16),
     project: String,
     process: Option<Child>,
@@ -59,10 +60,10 @@ pub struct Node {
 
 /// The binary under test, as built by `cargo xtask test`.
 pub fn orca_binary() -> PathBuf {
-    let named = std::env::var_os("ORCA_TEST_BINARY").map(PathBuf::from);
+    let configured = std::env::var_os("ORCA_TEST_BINARY").map(PathBuf::from);
     // The test binary is `target/debug/deps/it-…`.
-    let beside = || Some(std::env::current_exe().ok()?.parent()?.parent()?.join("orca"));
-    let path = named.or_else(beside).filter(|path| path.is_file());
+    let next_to_test_binary = || Some(std::env::current_exe().ok()?.parent()?.parent()?.join("orca"));
+    let path = configured.or_else(next_to_test_binary).filter(|path| path.is_file());
     path.expect("there is no `orca` to test: run `cargo xtask test`, or `cargo build --package orca` first")
 }
 
@@ -80,43 +81,47 @@ impl Node {
         node
     }
 
-    /// Joins another node to the cluster with its own token, and waits until the others know it. `what` holds extra
+    /// Joins another node to the cluster with its own token, and waits until the others know it. `options` holds extra
     /// arguments for `orca join`, such as `--agent`.
     #[track_caller]
-    pub fn join(&self, name: &str, what: &[&str]) -> Node {
-        self.join_with(Setup { name: Some(name.to_owned()), ..Setup::default() }, what)
+    pub fn join(&self, name: &str, options: &[&str]) -> Node {
+        self.join_with(Setup { name: Some(name.to_owned()), ..Setup::default() }, options)
     }
 
     /// Like `join`, for a node with these settings.
     #[track_caller]
-    pub fn join_with(&self, setup: Setup, what: &[&str]) -> Node {
+    pub fn join_with(&self, setup: Setup, options: &[&str]) -> Node {
         let name = setup.name.clone().expect("a joining node needs its own name");
         let mut node = Node::prepare(setup);
         node.project = self.project.clone();
         node.token = self.token.clone();
+
         let token = self.json(&["token", "create", "--join"])["token"].as_str().unwrap().to_owned();
         let contexts = fs::read_to_string(self.contexts()).unwrap();
-        let own = contexts.replace(&self.control().to_string(), &node.control().to_string());
-        let context = if what.contains(&"--agent") { contexts } else { own };
-        private(&node.contexts(), &context);
+        let own_contexts = contexts.replace(&self.control().to_string(), &node.control().to_string());
+        let context = if options.contains(&"--agent") { contexts } else { own_contexts };
+        write_private(&node.contexts(), &context);
+
         for entry in fs::read_dir(self.directory().join("identities")).unwrap() {
             let identity = entry.unwrap().path();
-            let own = node.directory().join("identities").join(identity.file_name().unwrap());
-            fs::create_dir_all(&own).unwrap();
-            private(&own.join("identity.pem"), &fs::read_to_string(identity.join("identity.pem")).unwrap());
+            let copy = node.directory().join("identities").join(identity.file_name().unwrap());
+            fs::create_dir_all(&copy).unwrap();
+            write_private(&copy.join("identity.pem"), &fs::read_to_string(identity.join("identity.pem")).unwrap());
         }
+
         let leader = self.control().to_string();
         let mut command = node.command();
-        command.args(["join", &leader, "--token", &token]).args(what).args(node.server_arguments());
+        command.args(["join", &leader, "--token", &token]).args(options).args(node.server_arguments());
         node.process = Some(node.start_logged(command));
-        wait_until(&format!("{name} among the nodes"), START_MAX, || {
+        wait_until(&format!("{name} among the nodes"), START_TIMEOUT, || {
             if let Some(status) = node.process.as_mut().unwrap().try_wait().unwrap() {
                 panic!("{name} ended with {status}: {}", tail(&node.log()));
             }
             let nodes = self.json(&["nodes"]);
-            let mut all = nodes["nodes"].as_array().unwrap().iter();
-            all.any(|node| node["name"] == name && node["condition"] == "alive")
+            let mut listed = nodes["nodes"].as_array().unwrap().iter();
+            listed.any(|node| node["name"] == name && node["condition"] == "alive")
         });
+
         node
     }
 
@@ -128,9 +133,11 @@ impl Node {
         // each other or with client connections. A process id has at most 22 bits.
         let address = Ipv4Addr::from_bits(0x7f80_0000 | std::process::id()).into();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
+
         // Process ids are reused, so the name must not collide with the leftovers of a killed test.
         let project = format!("it-{:x}-{:x}-{number}", std::process::id(), now & 0xffff);
         let directory = tempfile::Builder::new().prefix("node-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+
         // Beside the port of its control plane, a node uses the next one.
         let ports = (PORT_PROXY + number, PORT_CONTROL + 2 * number);
         Node { setup, directory, address, ports, project, process: None, token: None }
@@ -150,7 +157,7 @@ impl Node {
         self.setup.data_dir.clone().unwrap_or_else(|| self.directory().join("data"))
     }
 
-    /// The key of the vault: beside the data, never in it.
+    /// The file with the unseal key, which is beside the data directory and never in it.
     pub fn unseal_key(&self) -> PathBuf {
         let mut name = self.data_dir().file_name().unwrap().to_owned();
         name.push(".unseal-key");
@@ -176,7 +183,7 @@ impl Node {
     }
 
     pub fn token(&self) -> &str {
-        self.token.as_deref().expect("the first start told it")
+        self.token.as_deref().expect("the first start wrote the token")
     }
 
     pub fn pid(&self) -> u32 {
@@ -207,18 +214,20 @@ impl Node {
     #[track_caller]
     pub fn boot(&mut self) -> Duration {
         self.spawn();
-        let what = format!("health of the server at {}", self.control());
-        let took = wait_until(&what, START_MAX, || {
+        let description = format!("health of the server at {}", self.control());
+        let elapsed = wait_until(&description, START_TIMEOUT, || {
             if let Some(status) = self.process.as_mut().unwrap().try_wait().unwrap() {
                 panic!("the server ended with {status}: {}", tail(&self.log()));
             }
             self.is_healthy()
         });
+
         if self.token.is_none() {
-            let told = || fs::read_to_string(self.token_file()).ok().map(|text| text.trim().to_owned());
-            self.token = Some(wait_for("the administrator's token", START_MAX, told).0);
+            let read_token = || fs::read_to_string(self.token_file()).ok().map(|text| text.trim().to_owned());
+            self.token = Some(wait_for("the administrator's token", START_TIMEOUT, read_token).0);
         }
-        took
+
+        elapsed
     }
 
     /// Starts the server without waiting.
@@ -229,14 +238,14 @@ impl Node {
 
     /// Starts a successor without waiting for it, and returns the predecessor.
     pub fn take_over(&mut self) -> Child {
-        let old = self.process.take().expect("the server runs");
+        let predecessor = self.process.take().expect("the server runs");
         self.start_server(&["--take-over"]);
-        old
+        predecessor
     }
 
-    fn start_server(&mut self, more: &[&str]) {
+    fn start_server(&mut self, extra: &[&str]) {
         let mut command = self.server_command();
-        command.args(more);
+        command.args(extra);
         self.process = Some(self.start_logged(command));
     }
 
@@ -256,9 +265,10 @@ impl Node {
     fn server_arguments(&self) -> Vec<String> {
         let name = self.setup.name.as_deref().unwrap_or("n1");
         let data = self.data_dir().display().to_string();
-        let (proxy, control) = (self.proxy().to_string(), self.control().to_string());
-        let own = ["--data-dir", &data, "--name", name, "--http", &proxy, "--listen", &control].map(str::to_owned);
-        own.into_iter().chain(self.setup.arguments.iter().cloned()).collect()
+        let proxy = self.proxy().to_string();
+        let control = self.control().to_string();
+        let standard = ["--data-dir", &data, "--name", name, "--http", &proxy, "--listen", &control].map(str::to_owned);
+        standard.into_iter().chain(self.setup.arguments.iter().cloned()).collect()
     }
 
     /// Runs a second server with this node's settings, and expects it to exit.
@@ -268,7 +278,7 @@ impl Node {
     }
 
     pub fn is_healthy(&self) -> bool {
-        matches!(request(self.control(), "GET", "/api/v1/health", &[], b""), Ok(answer) if answer.status == 200)
+        matches!(request(self.control(), "GET", "/api/v1/health", &[], b""), Ok(response) if response.status == 200)
     }
 
     pub fn is_running(&mut self) -> bool {
@@ -287,30 +297,34 @@ impl Node {
     pub fn terminate(&mut self) -> Duration {
         let mut process = self.process.take().expect("the server runs");
         signal(process.id(), "TERM");
-        wait_for("the server's end after SIGTERM", STOP_MAX, || process.try_wait().unwrap()).1
+        wait_for("the server's end after SIGTERM", STOP_TIMEOUT, || process.try_wait().unwrap()).1
     }
 
     /// Hands over to a successor, and returns how long the predecessor took to exit.
     #[track_caller]
     pub fn hand_over(&mut self) -> Duration {
-        let mut old = self.take_over();
-        let took = wait_for("the end of the predecessor", STOP_MAX, || old.try_wait().unwrap()).1;
-        wait_until("health of the successor", START_MAX, || self.is_healthy());
+        let mut predecessor = self.take_over();
+        let elapsed = wait_for("the end of the predecessor", STOP_TIMEOUT, || predecessor.try_wait().unwrap()).1;
+        wait_until("health of the successor", START_TIMEOUT, || self.is_healthy());
         assert!(self.is_running(), "the successor ended: {}", tail(&self.log()));
-        took
+        elapsed
     }
 
     /// Starts a successor and waits until it serves. Returns the predecessor, which exits when its requests have
     /// finished.
     #[track_caller]
     pub fn succeed(&mut self) -> Child {
-        let old = self.process.take().expect("the server runs");
-        let taken_over = |node: &Node| node.log().matches("took over from").count();
-        let before = taken_over(self);
+        let predecessor = self.process.take().expect("the server runs");
+        let before = self.takeover_count();
         self.start_server(&["--take-over"]);
-        wait_until("a successor that serves", START_MAX, || taken_over(self) > before);
-        wait_until("health of the successor", START_MAX, || self.is_healthy());
-        old
+        wait_until("a successor that serves", START_TIMEOUT, || self.takeover_count() > before);
+        wait_until("health of the successor", START_TIMEOUT, || self.is_healthy());
+        predecessor
+    }
+
+    /// How often a server of this node has taken over from a predecessor.
+    fn takeover_count(&self) -> usize {
+        self.log().matches("took over from").count()
     }
 
     /// An `orca` command with this node's contexts, and only the environment variables that a shell needs.
@@ -322,12 +336,14 @@ impl Node {
                 command.env(name, value);
             }
         }
+
         command
             .env("HOME", self.directory())
             .env("ORCA_CONTEXT", self.contexts())
             .env(MIN_HEALTHY_VARIABLE, "0")
             .env("TERM", "dumb")
             .env("LC_ALL", "C.UTF-8");
+
         command.envs(self.setup.env.iter().map(|(name, value)| (name, value)));
         command
     }
@@ -374,6 +390,7 @@ impl Node {
         } else {
             format!("project = \"{}\"\n{toml}", self.project)
         };
+
         let directory = self.directory().join(format!("files-{}", FILES.fetch_add(1, Ordering::Relaxed)));
         fs::create_dir_all(&directory).unwrap();
         let file = directory.join("service.toml");
@@ -438,9 +455,9 @@ impl Node {
     /// The body of a service's 200 response for this path.
     #[track_caller]
     pub fn text(&self, service: &str, path: &str) -> String {
-        let answer = self.get(service, path).unwrap_or_else(|error| panic!("GET {path} of {service}: {error}"));
-        assert_eq!(answer.status, 200, "GET {path} of {service}: {}", answer.body);
-        answer.body
+        let response = self.get(service, path).unwrap_or_else(|error| panic!("GET {path} of {service}: {error}"));
+        assert_eq!(response.status, 200, "GET {path} of {service}: {}", response.body);
+        response.body
     }
 
     /// The HTTP API, with the administrator's token.
@@ -454,8 +471,8 @@ impl Node {
         let bearer = format!("Bearer {token}");
         let kind = if body.trim_start().starts_with('{') { "application/json" } else { "application/toml" };
         let fields = [("authorization", bearer.as_str()), ("content-type", kind)];
-        let answer = request(self.control(), method, path, &fields, body.as_bytes());
-        answer.unwrap_or_else(|error| panic!("{method} {path}: {error}"))
+        let response = request(self.control(), method, path, &fields, body.as_bytes());
+        response.unwrap_or_else(|error| panic!("{method} {path}: {error}"))
     }
 
     /// A service's value of a metric, summed over all other labels.
@@ -464,31 +481,34 @@ impl Node {
         let page = self.api("GET", "/metrics", "");
         assert_eq!(page.status, 200, "{}", page.body);
         let label = format!("project=\"{}\",service=\"{service}\"", self.project);
-        let of_it = page.body.lines().filter(|line| line.starts_with(name) && line.contains(&label));
-        let values = of_it.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap());
+        let samples = page.body.lines().filter(|line| line.starts_with(name) && line.contains(&label));
+        let values = samples.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap());
         values.sum()
     }
 }
 
 impl Drop for Node {
-    /// Cleans up even if the test failed, because an engine has room for few networks.
+    /// Cleans up even if the test failed, because an engine supports only a few networks.
     fn drop(&mut self) {
         if let Some(mut process) = self.process.take() {
             // The process may have exited already.
             drop(process.kill());
             drop(process.wait());
         }
+
         if std::thread::panicking() {
             let log = tail(&self.log());
             // A closed standard error cannot be reported.
             drop(writeln!(io::stderr(), "--- the log of {} ({})\n{log}", self.project, self.control()));
         }
+
         if orca_tests::docker::has_engine() {
-            clean(&self.project);
+            remove_docker_objects(&self.project);
             if let Ok(identity) = Identity::load(&self.data_dir().join("node"), None, Timestamp(0)) {
                 orca_tests::docker::remove_image_tags(&identity.cluster().to_string());
             }
         }
+
         // A node's pinned kernel objects outlive it. Their path consists of the agent's `PINS` and the checksum of its
         // directory.
         let number = crc32c::crc32c(self.data_dir().join("agent").as_os_str().as_encoded_bytes());
@@ -498,27 +518,28 @@ impl Drop for Node {
 }
 
 /// Removes all engine objects with this name.
-fn clean(project: &str) {
+fn remove_docker_objects(project: &str) {
     let name = format!("name=orca-{project}");
-    let quiet = |arguments: &[&str]| {
-        let output = Command::new("docker").args(arguments).stderr(Stdio::null()).output();
-        output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
-    };
     for (list, remove) in [
         (&["ps", "--all", "--quiet"][..], &["rm", "--force", "--volumes"][..]),
         (&["network", "ls", "--quiet"], &["network", "rm"]),
         (&["volume", "ls", "--quiet"], &["volume", "rm", "--force"]),
     ] {
-        let found = quiet(&[list, &["--filter", &name]].concat());
+        let found = docker_ignoring_errors(&[list, &["--filter", &name]].concat());
         let found: Vec<&str> = found.lines().collect();
         if !found.is_empty() {
-            quiet(&[remove, &found].concat());
+            docker_ignoring_errors(&[remove, &found].concat());
         }
     }
 }
 
+fn docker_ignoring_errors(arguments: &[&str]) -> String {
+    let output = Command::new("docker").args(arguments).stderr(Stdio::null()).output();
+    output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+}
+
 /// Writes a file that only its owner may read.
-fn private(path: &Path, text: &str) {
+fn write_private(path: &Path, text: &str) {
     use std::os::unix::fs::OpenOptionsExt as _;
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(path).unwrap();
     file.write_all(text.as_bytes()).unwrap();
@@ -552,41 +573,43 @@ impl Answer {
 /// Sends one request on its own connection. Uses HTTP/1.0, so that the response ends when the connection closes.
 pub fn request(to: SocketAddr, method: &str, path: &str, fields: &[(&str, &str)], body: &[u8]) -> io::Result<Answer> {
     let mut stream = TcpStream::connect(to)?;
-    stream.set_read_timeout(Some(ANSWER_MAX))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let mut head = format!("{method} {path} HTTP/1.0\r\nconnection: close\r\ncontent-length: {}\r\n", body.len());
     if !fields.iter().any(|(name, _)| *name == "host") {
         head.push_str(&format!("host: {to}\r\n"));
     }
+
     fields.iter().for_each(|(name, value)| head.push_str(&format!("{name}: {value}\r\n")));
     stream.write_all(&[head.as_bytes(), b"\r\n", body].concat())?;
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes)?;
-    let cut = || io::Error::new(io::ErrorKind::UnexpectedEof, "the answer has no head");
-    let end = bytes.windows(4).position(|four| four == b"\r\n\r\n").ok_or_else(cut)?;
+
+    let truncated = || io::Error::new(io::ErrorKind::UnexpectedEof, "the answer has no head");
+    let end = bytes.windows(4).position(|window| window == b"\r\n\r\n").ok_or_else(truncated)?;
     let head = String::from_utf8_lossy(&bytes[..end]).into_owned();
-    let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(cut)?;
+    let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(truncated)?;
     Ok(Answer { status, head, body: String::from_utf8_lossy(&bytes[end + 4..]).into_owned() })
 }
 
-/// A service in a container of `orca-test/app:VERSION`, reached as `NAME.test`. `more` is TOML of the service: its
-/// first lines are keys, tables come after.
-pub fn container(name: &str, version: &str, more: &str) -> String {
+/// A service in a container of `orca-test/app:VERSION`, reached as `NAME.test`. `extra` is more TOML for the service:
+/// first its keys, then its tables.
+pub fn container(name: &str, version: &str, extra: &str) -> String {
     format!(
         "[[service]]\nname = \"{name}\"\nimage = \"orca-test/app:{version}\"\nport = 8080\ndomain = \"{name}.test\"\n\
-         routes = [\"/*\"]\nhealth = \"/healthz\"\n{more}\n"
+         routes = [\"/*\"]\nhealth = \"/healthz\"\n{extra}\n"
     )
 }
 
 /// A service of a Wasm component, by the path of its file.
-pub fn module(name: &str, path: &Path, more: &str) -> String {
+pub fn module(name: &str, path: &Path, extra: &str) -> String {
     let path = path.display();
     format!(
-        "[[service]]\nname = \"{name}\"\nmodule = \"{path}\"\ndomain = \"{name}.test\"\nroutes = [\"/*\"]\n{more}\n"
+        "[[service]]\nname = \"{name}\"\nmodule = \"{path}\"\ndomain = \"{name}.test\"\nroutes = [\"/*\"]\n{extra}\n"
     )
 }
 
 /// Like `module`, for the scriptable component `tests/fixtures/probe`. It responds to `/version` with its variable
 /// `VERSION`.
-pub fn probe(name: &str, more: &str) -> String {
-    module(name, &Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm"), more)
+pub fn probe(name: &str, extra: &str) -> String {
+    module(name, &Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm"), extra)
 }

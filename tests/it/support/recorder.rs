@@ -15,7 +15,7 @@ use orca_tests::history::{History, Read, Write};
 
 use super::cluster::Cluster;
 use super::node::orca_binary;
-use super::ran::{Ran, Running};
+use super::process::{Ran, Running};
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
 const REGISTERS: [&str; 2] = ["REGISTER_A", "REGISTER_B"];
@@ -52,14 +52,16 @@ impl Recorder {
             next_value: AtomicU64::new(0),
             histories: Mutex::default(),
         });
+
         let addresses: Vec<String> = servers.iter().map(|server| cluster.machine(*server).control()).collect();
-        let start_client = |(number, address): (usize, &String)| {
-            let (shared, address, (stop, stopped)) = (Arc::clone(&shared), address.clone(), mpsc::channel());
-            (stop, thread::spawn(move || shared.run_client(number, &address, &stopped)))
-        };
-        let (stops, clients) = addresses.iter().enumerate().map(start_client).unzip();
+        let (stops, clients) = addresses
+            .iter()
+            .enumerate()
+            .map(|(number, address)| spawn_client(Arc::clone(&shared), number, address.clone()))
+            .unzip();
         let recorder = Recorder { shared, stops, clients, addresses: addresses.join(",") };
         recorder.write_and_read();
+
         recorder
     }
 
@@ -86,17 +88,26 @@ impl Recorder {
         for client in self.clients.drain(..) {
             client.join().unwrap();
         }
+
         self.write_and_read();
         let histories = self.shared.histories.lock().unwrap().to_vec();
         for (name, history) in REGISTERS.iter().zip(&histories) {
-            let open = history.writes.iter().filter(|write| write.end.is_none()).count();
+            let unacknowledged = history.writes.iter().filter(|write| write.end.is_none()).count();
             let stale = history.reads.iter().filter(|read| read.is_stale).count();
-            let (writes, reads) = (history.writes.len(), history.reads.len());
-            eprintln!("{name}: {writes} writes ({open} unacknowledged), {reads} reads ({stale} stale)");
+            let writes = history.writes.len();
+            let reads = history.reads.len();
+            eprintln!("{name}: {writes} writes ({unacknowledged} unacknowledged), {reads} reads ({stale} stale)");
             assert_eq!(history.check(), Ok(()), "{name} is not linearizable: {history:?}");
         }
+
         histories
     }
+}
+
+/// Starts a client thread, which stops when the returned sender is dropped.
+fn spawn_client(shared: Arc<Shared>, number: usize, address: String) -> (mpsc::Sender<()>, JoinHandle<()>) {
+    let (stop, stopped) = mpsc::channel();
+    (stop, thread::spawn(move || shared.run_client(number, &address, &stopped)))
 }
 
 impl Shared {
@@ -117,28 +128,32 @@ impl Shared {
     fn write(&self, address: &str, register: usize) -> bool {
         let value = format!("value {}", self.next_value.fetch_add(1, Ordering::Relaxed));
         let start = self.epoch.elapsed();
-        let ran = self.orca(address, &["secrets", "set", REGISTERS[register], "--timeout", "2s"], &value);
-        let end = (ran.code == 0).then(|| self.epoch.elapsed());
+        let output = self.orca(address, &["secrets", "set", REGISTERS[register], "--timeout", "2s"], &value);
+        let end = (output.code == 0).then(|| self.epoch.elapsed());
         self.histories.lock().unwrap()[register].writes.push(Write { start, end });
         end.is_some()
     }
 
     fn read(&self, orca: impl FnOnce(&[&str]) -> Ran) -> Ran {
         let start = self.epoch.elapsed();
-        let ran = orca(&["secrets", "list", "--json"]);
+        let output = orca(&["secrets", "list", "--json"]);
         let end = self.epoch.elapsed();
+
         // A read without a result has no effect.
-        if ran.code != 0 && ran.stdout.is_empty() {
-            return ran;
+        if output.code != 0 && output.stdout.is_empty() {
+            return output;
         }
-        let listed = ran.json();
-        let (secrets, is_stale) = (listed["secrets"].as_array().unwrap(), listed["stale"] == true);
+
+        let listed = output.json();
+        let secrets = listed["secrets"].as_array().unwrap();
+        let is_stale = listed["stale"] == true;
         for (name, history) in REGISTERS.iter().zip(self.histories.lock().unwrap().iter_mut()) {
             let secret = secrets.iter().find(|secret| secret["name"] == *name);
             let version = secret.map_or(0, |secret| secret["version"].as_u64().unwrap());
             history.reads.push(Read { start, end, version, is_stale });
         }
-        ran
+
+        output
     }
 
     fn orca(&self, address: &str, arguments: &[&str], input: &str) -> Ran {

@@ -40,9 +40,9 @@ impl Terminal {
         let mut command = Command::new("tmux");
         command.env_clear().envs(self.client.get_envs().filter_map(|(name, value)| Some((name, value?))));
         command.current_dir(self.client.get_current_dir().unwrap()).arg("-S").arg(self.socket()).args(arguments);
-        let ran = command.env("TERM", "xterm-256color").output().unwrap();
-        assert!(ran.status.success(), "tmux {arguments:?}: {}", String::from_utf8_lossy(&ran.stderr));
-        String::from_utf8_lossy(&ran.stdout).into_owned()
+        let output = command.env("TERM", "xterm-256color").output().unwrap();
+        assert!(output.status.success(), "tmux {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     pub fn screen(&self) -> String {

@@ -6,7 +6,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::node::request;
-use super::ran::Running;
+use super::process::Running;
 use super::wait::{WAIT_TIMEOUT, wait_for};
 
 #[derive(Debug)]
@@ -31,7 +31,8 @@ impl WebDashboard {
 
     /// Sends a request as the page does, and returns the status and the body.
     pub fn send(&self, method: &str, path: &str, key: &str) -> (u16, Value) {
-        let (origin, bearer) = (format!("http://{}", self.address), format!("Bearer {key}"));
+        let origin = format!("http://{}", self.address);
+        let bearer = format!("Bearer {key}");
         let headers = [("origin", origin.as_str()), ("authorization", bearer.as_str())];
         let response = request(self.address, method, &format!("/api/{path}"), &headers, b"").unwrap();
         (response.status, response.json())

@@ -9,34 +9,36 @@ use super::World;
 use crate::support::{Node, Ran, docker, wait_for};
 
 /// A crash loop is reported after three exits, and on a busy disk Docker takes ten seconds or more for each.
-const KNOWN_WITHIN: Duration = Duration::from_secs(120);
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(120);
 /// For a replica that never becomes ready, so that its deploy fails soon.
 const FAILING_READY_TIMEOUT: Duration = Duration::from_secs(6);
 /// How often a deploy is replanned because another fault changed the cluster meanwhile.
 const PLANS_MAX: u32 = 10;
 /// How many consecutive times the same diagnosis must be reported.
-const STEADY: u32 = 3;
+const CONSECUTIVE_MATCHES: u32 = 3;
 
+/// The node on which a fault is injected.
 #[derive(Debug, Clone, Copy)]
-pub enum Place {
-    Node,
-    Lonely,
+pub enum TargetNode {
+    WithEngine,
+    WithoutEngine,
 }
 
-/// Done to a service after its deploy.
+/// An action that breaks a service after its deploy.
 type Injection = Box<dyn Fn(&Case<'_>) + Send + Sync>;
-type Asking = Box<dyn Fn(&Case<'_>) -> Ran + Send + Sync>;
+/// A command that runs after the deploy, and must be refused.
+type LaterCommand = Box<dyn Fn(&Case<'_>) -> Ran + Send + Sync>;
 
 pub struct Fault {
     /// Also the name of the service to diagnose.
     pub name: &'static str,
-    place: Place,
-    /// Deployed one after the other; the last one has the fault, or gets it by `then`.
+    target_node: TargetNode,
+    /// Service files that are deployed in order. The last one has the fault, unless `injection` causes it.
     files: Vec<String>,
     /// The exit code of the last deploy.
     exit: i32,
     detach: bool,
-    then: Option<Injection>,
+    injection: Option<Injection>,
     expect: Expect,
 }
 
@@ -46,7 +48,7 @@ enum Expect {
     /// The deploy reports the cause and changes nothing.
     Refusal { words: Vec<String> },
     /// A command after the deploy reports the cause, exits with this code and changes nothing.
-    LaterRefusal { ask: Asking, exit: i32, words: Vec<String> },
+    LaterRefusal { command: LaterCommand, exit: i32, words: Vec<String> },
 }
 
 /// A fault being injected.
@@ -56,8 +58,9 @@ pub struct Case<'a> {
 }
 
 /// The reported diagnosis.
-pub struct Found {
-    wrong: Option<String>,
+pub struct Finding {
+    /// Why the diagnosis is not the expected one.
+    mismatch: Option<String>,
     code: String,
     cause: String,
 }
@@ -65,13 +68,21 @@ pub struct Found {
 impl Fault {
     pub fn new(name: &'static str, file: impl Into<String>) -> Fault {
         let expect = Expect::Cause { code: "", words: Vec::new() };
-        Fault { name, place: Place::Node, files: vec![file.into()], exit: 8, detach: false, then: None, expect }
+        Fault {
+            name,
+            target_node: TargetNode::WithEngine,
+            files: vec![file.into()],
+            exit: 8,
+            detach: false,
+            injection: None,
+            expect,
+        }
     }
 
     /// The deploy succeeds, and the fault is injected afterwards.
-    pub fn later(mut self, injection: impl Fn(&Case<'_>) + Send + Sync + 'static) -> Fault {
+    pub fn after_deploy(mut self, injection: impl Fn(&Case<'_>) + Send + Sync + 'static) -> Fault {
         self.exit = 0;
-        self.then = Some(Box::new(injection));
+        self.injection = Some(Box::new(injection));
         self
     }
 
@@ -92,44 +103,45 @@ impl Fault {
         self.exits(0)
     }
 
-    pub fn at(mut self, place: Place) -> Fault {
-        self.place = place;
+    pub fn on_node(mut self, target_node: TargetNode) -> Fault {
+        self.target_node = target_node;
         self
     }
 
-    pub fn is<const N: usize>(mut self, code: &'static str, words: [&str; N]) -> Fault {
+    pub fn expect_cause<const N: usize>(mut self, code: &'static str, words: [&str; N]) -> Fault {
         self.expect = Expect::Cause { code, words: words.map(str::to_owned).to_vec() };
         self
     }
 
-    pub fn refused<const N: usize>(mut self, exit: i32, words: [&str; N]) -> Fault {
+    pub fn expect_refusal<const N: usize>(mut self, exit: i32, words: [&str; N]) -> Fault {
         self.expect = Expect::Refusal { words: words.map(str::to_owned).to_vec() };
         self.exits(exit)
     }
 
-    pub fn later_refused<const N: usize>(
+    pub fn expect_later_refusal<const N: usize>(
         mut self,
         exit: i32,
-        ask: impl Fn(&Case<'_>) -> Ran + Send + Sync + 'static,
+        command: impl Fn(&Case<'_>) -> Ran + Send + Sync + 'static,
         words: [&str; N],
     ) -> Fault {
-        self.expect = Expect::LaterRefusal { ask: Box::new(ask), exit, words: words.map(str::to_owned).to_vec() };
+        self.expect =
+            Expect::LaterRefusal { command: Box::new(command), exit, words: words.map(str::to_owned).to_vec() };
         self.exits(0)
     }
 
-    pub fn inject(&self, world: &World) -> Found {
-        let case = Case { node: world.at(self.place), service: self.name };
-        let found = self.try_inject(&case);
-        // An engine has room for few networks, and a node for few crash loops.
+    pub fn inject(&self, world: &World) -> Finding {
+        let case = Case { node: world.target(self.target_node), service: self.name };
+        let finding = self.try_inject(&case);
+        // An engine supports only a few networks, and a node only a few crash loops.
         case.orca(&["rm", "-y", "--detach", &case.name()]);
-        found
+        finding
     }
 
-    fn try_inject(&self, case: &Case<'_>) -> Found {
+    fn try_inject(&self, case: &Case<'_>) -> Finding {
         // A deploy that must succeed shares Docker with the crash loops of other faults, so its duration has no tight bound.
         let becomes_ready = |index: usize| index + 1 < self.files.len() || self.exit == 0 && !self.detach;
         // A crash loop fails the deploy. A short timeout could expire before a busy engine reports the first exit.
-        let exits = matches!(
+        let is_crash_loop = matches!(
             self.expect,
             Expect::Cause {
                 code: "crash-looping"
@@ -141,27 +153,31 @@ impl Fault {
                 ..
             }
         );
-        let timeout = |index| if becomes_ready(index) || exits { KNOWN_WITHIN } else { FAILING_READY_TIMEOUT };
+        let timeout =
+            |index| if becomes_ready(index) || is_crash_loop { DIAGNOSIS_TIMEOUT } else { FAILING_READY_TIMEOUT };
+
         let files = self.files.iter().enumerate();
         let deploys: Vec<Ran> = files.map(|(index, file)| self.deploy(case, file, timeout(index))).collect();
         let (last, before) = deploys.split_last().expect("a fault has a file");
-        if let Some(failed) = before.iter().find(|ran| ran.code != 0) {
-            return Found::wrong(format!("a deploy before it failed: {failed}"));
+        if let Some(failed) = before.iter().find(|output| output.code != 0) {
+            return Finding::incorrect(format!("a deploy before it failed: {failed}"));
         }
+
         if last.code != self.exit {
-            return Found::wrong(format!("its deploy ended with {}, not {}: {last}", last.code, self.exit));
+            return Finding::incorrect(format!("its deploy ended with {}, not {}: {last}", last.code, self.exit));
         }
+
         match &self.expect {
-            Expect::Refusal { words } => Found::refusal(last, words),
-            Expect::LaterRefusal { ask, exit, words } => match ask(case) {
-                ran if ran.code == *exit => Found::refusal(&ran, words),
-                ran => Found::wrong(format!("it ended with {}, not {exit}: {ran}", ran.code)),
+            Expect::Refusal { words } => Finding::refusal(last, words),
+            Expect::LaterRefusal { command, exit, words } => match command(case) {
+                output if output.code == *exit => Finding::refusal(&output, words),
+                output => Finding::incorrect(format!("it ended with {}, not {exit}: {output}", output.code)),
             },
             Expect::Cause { code, words } => {
-                if let Some(injection) = &self.then {
+                if let Some(injection) = &self.injection {
                     injection(case);
                 }
-                case.wait(code, words)
+                case.wait_for_diagnosis(code, words)
             }
         }
     }
@@ -172,9 +188,12 @@ impl Fault {
         let wait = if self.detach { "--detach" } else { "--wait" };
         let deploy = || case.node.deploy_with(file, &[wait, "--timeout", "180s"]);
         // A deploy with host access is refused if anything has changed since it was planned.
-        let moved = |ran: &Ran| ran.code == 6 && ran.stderr.contains("has changed since the plan");
-        (1..PLANS_MAX).map(|_| deploy()).find(|ran| !moved(ran)).unwrap_or_else(deploy)
+        (1..PLANS_MAX).map(|_| deploy()).find(|output| !is_stale_plan(output)).unwrap_or_else(deploy)
     }
+}
+
+fn is_stale_plan(output: &Ran) -> bool {
+    output.code == 6 && output.stderr.contains("has changed since the plan")
 }
 
 impl Case<'_> {
@@ -191,71 +210,75 @@ impl Case<'_> {
         drop(self.node.get(self.service, path));
     }
 
-    /// The container that runs now.
+    /// The id of the service's running container.
     pub fn container(&self) -> String {
         let label = format!("label=orca.service={}", self.name());
-        let all = docker(&["ps", "--quiet", "--filter", &label]);
-        all.lines().next().expect("it runs").to_owned()
+        let containers = docker(&["ps", "--quiet", "--filter", &label]);
+        containers.lines().next().expect("it runs").to_owned()
     }
 
     /// Polls until the correct diagnosis is reported and stable, or the deadline passes.
-    fn wait(&self, code: &str, words: &[String]) -> Found {
-        let deadline = Instant::now() + KNOWN_WITHIN;
-        let mut right = 0;
-        let poll = || {
-            let ran = self.orca(&["why", &self.name(), "--json"]);
-            if ran.code != 0 {
-                return Some(Found::wrong(format!("`orca why` failed: {ran}")));
+    fn wait_for_diagnosis(&self, code: &str, words: &[String]) -> Finding {
+        let deadline = Instant::now() + DIAGNOSIS_TIMEOUT;
+        let mut matches = 0;
+        let (finding, _) = wait_for("a diagnosis", Duration::MAX, || {
+            let output = self.orca(&["why", &self.name(), "--json"]);
+            if output.code != 0 {
+                return Some(Finding::incorrect(format!("`orca why` failed: {output}")));
             }
-            let said = ran.json();
-            let found = judge(&said["diagnosis"], code, words);
-            right = if found.is_right() { right + 1 } else { 0 };
-            (right == STEADY || Instant::now() >= deadline).then_some(found)
-        };
-        wait_for("a diagnosis", Duration::MAX, poll).0
+            let response = output.json();
+            let finding = check_diagnosis(&response["diagnosis"], code, words);
+            matches = if finding.is_correct() { matches + 1 } else { 0 };
+            (matches == CONSECUTIVE_MATCHES || Instant::now() >= deadline).then_some(finding)
+        });
+
+        finding
     }
 }
 
-fn judge(diagnosis: &Value, code: &str, words: &[String]) -> Found {
+fn check_diagnosis(diagnosis: &Value, code: &str, words: &[String]) -> Finding {
     let text = |key: &str| diagnosis[key].as_str().unwrap_or_default().to_owned();
     let evidence: Vec<&str> =
         diagnosis["evidence"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    let (said, cause, fix) = (text("code"), text("cause"), text("fix"));
-    let all = format!("{cause}\n{}", evidence.join("\n"));
-    let wrong = if said != code {
+    let reported_code = text("code");
+    let cause = text("cause");
+    let fix = text("fix");
+    let description = format!("{cause}\n{}", evidence.join("\n"));
+    let mismatch = if reported_code != code {
         Some(format!("not `{code}`; seen: {}", evidence.join(" | ")))
-    } else if let Some(word) = words.iter().find(|word| !all.contains(*word)) {
+    } else if let Some(word) = words.iter().find(|word| !description.contains(*word)) {
         Some(format!("`{word}` is not said; seen: {}", evidence.join(" | ")))
     } else if fix.is_empty() {
         Some("no fix is given".to_owned())
     } else {
         None
     };
-    Found { wrong, code: said, cause }
+
+    Finding { mismatch, code: reported_code, cause }
 }
 
-impl Found {
-    fn refusal(ran: &Ran, words: &[String]) -> Found {
-        let said = ran.stderr.replace('\n', " ");
-        let missing = words.iter().find(|word| !said.contains(*word));
-        let wrong = missing.map(|word| format!("`{word}` is not said: {said}"));
-        Found { wrong, code: format!("exit {}", ran.code), cause: said }
+impl Finding {
+    fn refusal(output: &Ran, words: &[String]) -> Finding {
+        let message = output.stderr.replace('\n', " ");
+        let missing = words.iter().find(|word| !message.contains(*word));
+        let mismatch = missing.map(|word| format!("`{word}` is not said: {message}"));
+        Finding { mismatch, code: format!("exit {}", output.code), cause: message }
     }
 
-    fn wrong(what: String) -> Found {
-        Found { wrong: Some(what), code: String::new(), cause: String::new() }
+    fn incorrect(reason: String) -> Finding {
+        Finding { mismatch: Some(reason), code: String::new(), cause: String::new() }
     }
 
-    pub fn is_right(&self) -> bool {
-        self.wrong.is_none()
+    pub fn is_correct(&self) -> bool {
+        self.mismatch.is_none()
     }
 }
 
-impl fmt::Display for Found {
+impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:<20} {}", self.code, self.cause)?;
-        match &self.wrong {
-            Some(wrong) => write!(f, "\n       {wrong}"),
+        match &self.mismatch {
+            Some(mismatch) => write!(f, "\n       {mismatch}"),
             None => Ok(()),
         }
     }

@@ -10,50 +10,52 @@ use std::process::{Command, Stdio};
 #[derive(Debug)]
 pub struct Images {
     name: String,
-    made: Vec<String>,
+    tags: Vec<String>,
 }
 
 impl Images {
     pub fn build() -> Images {
-        let mut images = Images { name: format!("orca-test/why-{}", std::process::id()), made: Vec::new() };
-        images.make("no-mode", |root| file(&root.join("run"), "#!/bin/sh\n", 0o644));
-        images.make("no-shell", |root| file(&root.join("run"), "#!/bin/sh\necho up\n", 0o755));
-        images.make("no-format", |root| file(&root.join("run"), "echo up\n", 0o755));
-        images.make("no-file", |root| file(&root.join("readme"), "nothing to run\n", 0o644));
-        images.make("no-library", |root| {
+        let mut images = Images { name: format!("orca-test/why-{}", std::process::id()), tags: Vec::new() };
+        images.import("no-mode", |root| write_file(&root.join("run"), "#!/bin/sh\n", 0o644));
+        images.import("no-shell", |root| write_file(&root.join("run"), "#!/bin/sh\necho up\n", 0o755));
+        images.import("no-format", |root| write_file(&root.join("run"), "echo up\n", 0o755));
+        images.import("no-file", |root| write_file(&root.join("readme"), "nothing to run\n", 0o644));
+        images.import("no-library", |root| {
             fs::copy("/bin/ls", root.join("run")).unwrap();
             // The loader is present, but none of the libraries.
-            let loader = loader("/bin/ls");
+            let loader = dynamic_loader("/bin/ls");
             let inside = root.join(loader.strip_prefix("/").unwrap());
             fs::create_dir_all(inside.parent().unwrap()).unwrap();
             fs::copy(fs::canonicalize(&loader).unwrap(), inside).unwrap();
         });
+
         images
     }
 
     /// The image reference for a service file.
-    pub fn tag(&self, which: &str) -> String {
-        format!("{}:{which}", self.name)
+    pub fn tag(&self, variant: &str) -> String {
+        format!("{}:{variant}", self.name)
     }
 
-    fn make(&mut self, which: &str, fill: impl FnOnce(&Path)) {
+    fn import(&mut self, variant: &str, fill: impl FnOnce(&Path)) {
         let root = tempfile::tempdir().unwrap();
         fill(root.path());
         let mut tar = Command::new("tar");
         tar.args(["--create", "--owner=0", "--group=0", "--directory"]).arg(root.path()).arg(".");
+
         let mut tar = tar.stdout(Stdio::piped()).spawn().unwrap();
-        let tag = self.tag(which);
+        let tag = self.tag(variant);
         let mut import = Command::new("docker");
         import.args(["import", "--change", "ENTRYPOINT [\"/run\"]", "-", &tag]);
         import.stdin(tar.stdout.take().unwrap()).stdout(Stdio::null());
         assert!(import.status().unwrap().success() && tar.wait().unwrap().success(), "cannot make {tag}");
-        self.made.push(tag);
+        self.tags.push(tag);
     }
 }
 
 impl Drop for Images {
     fn drop(&mut self) {
-        for tag in &self.made {
+        for tag in &self.tags {
             // A container that is still being removed may hold it.
             drop(
                 Command::new("docker")
@@ -66,15 +68,15 @@ impl Drop for Images {
     }
 }
 
-fn file(path: &Path, text: &str, mode: u32) {
+fn write_file(path: &Path, text: &str, mode: u32) {
     fs::write(path, text).unwrap();
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
 }
 
 /// The dynamic loader of a binary: `/lib64/ld-linux-x86-64.so.2 (0x…)` in the output of ldd.
-fn loader(program: &str) -> PathBuf {
-    let listed = Command::new("ldd").arg(program).output().unwrap();
-    let listed = String::from_utf8_lossy(&listed.stdout).into_owned();
-    let word = listed.split_whitespace().find(|word| word.starts_with('/') && word.contains("/ld-"));
-    word.unwrap_or_else(|| panic!("{program} is linked statically: {listed}")).into()
+fn dynamic_loader(program: &str) -> PathBuf {
+    let output = Command::new("ldd").arg(program).output().unwrap();
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let word = output.split_whitespace().find(|word| word.starts_with('/') && word.contains("/ld-"));
+    word.unwrap_or_else(|| panic!("{program} is linked statically: {output}")).into()
 }

@@ -15,9 +15,9 @@ use crate::support::{Node, requires_docker, wait_for};
 /// Services whose cause `orca why` does not name.
 const KNOWN_MISSES: &[&str] = &[];
 
-/// A miss is final this long after the start of the test,
+/// A miss is not final until this long after the start of the test.
 const TEST_TIME: Duration = Duration::from_secs(18);
-/// but no sooner than this long after the fault.
+/// A miss is also not final until this long after the fault.
 const DETECTION_TIME: Duration = Duration::from_secs(5);
 /// The limit for Docker to start a container and to report its exit on a busy disk.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -25,7 +25,7 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(120);
 const FAILING_READY_TIMEOUT: Duration = Duration::from_secs(6);
 const FAILING_REQUESTS: usize = 20;
 /// No report has one of these causes.
-const ALWAYS_WRONG: &[&str] = &["out of memory", "limit of", "read-only", "is full", "architecture", "process 1"];
+const ALWAYS_FORBIDDEN: &[&str] = &["out of memory", "limit of", "read-only", "is full", "architecture", "process 1"];
 
 struct Report {
     /// The service name, which gives no hint of the cause.
@@ -37,7 +37,7 @@ struct Report {
     /// The cause must contain each term, in any letter case. A term lists alternatives, separated by `|`.
     required: &'static [&'static str],
     /// The cause must contain none of these.
-    wrong: &'static [&'static str],
+    forbidden: &'static [&'static str],
 }
 
 #[derive(Clone, Copy)]
@@ -46,7 +46,7 @@ enum Behavior {
     Aborts,
     /// Keeps running and never listens.
     Hangs,
-    /// Becomes ready, and answers requests with status 500.
+    /// Becomes ready, and responds to requests with status 500.
     FailsRequests,
     /// Becomes ready, and exits with code 1 at the first request.
     ExitsOnRequest,
@@ -61,7 +61,7 @@ static REPORTS: [Report; 12] = [
         stream: "STDOUT_AT_START",
         log: include_str!("reported/billing.txt"),
         required: &["invoice.sender", "placeholder|not set|missing"],
-        wrong: &["frames omitted"],
+        forbidden: &["frames omitted"],
     },
     // Spring Boot: the configuration server refuses the connection, and the JVM does not exit.
     // https://github.com/spring-projects/spring-boot/issues/27903
@@ -71,7 +71,7 @@ static REPORTS: [Report; 12] = [
         stream: "STDOUT_AT_START",
         log: include_str!("reported/catalog.txt"),
         required: &["settings:8888|172.19.0.4", "refused|cannot connect|cannot reach|unreachable"],
-        wrong: &["exits with", "frames omitted"],
+        forbidden: &["exits with", "frames omitted"],
     },
     // .NET: the assembly of the entry point is missing. The message about the SDK is a distraction.
     // https://github.com/Corsinvest/cv4pve-admin/issues/103
@@ -81,7 +81,7 @@ static REPORTS: [Report; 12] = [
         stream: "STDERR_AT_START",
         log: include_str!("reported/fleet.txt"),
         required: &["fleet.portal.dll", "not exist|missing|not found|no such"],
-        wrong: &["killed by", "sdk-not-found"],
+        forbidden: &["killed by", "sdk-not-found"],
     },
     // Rails: the PID file of an earlier run remains.
     // https://github.com/samvera/hyku/issues/1261
@@ -91,7 +91,7 @@ static REPORTS: [Report; 12] = [
         stream: "STDERR_AT_START",
         log: include_str!("reported/archive.txt"),
         required: &["server.pid|pid file"],
-        wrong: &["in use"],
+        forbidden: &["in use"],
     },
     // Node.js: it cannot create a thread under an old Docker Engine.
     // https://github.com/growthbook/growthbook/issues/1405
@@ -101,7 +101,7 @@ static REPORTS: [Report; 12] = [
         stream: "STDERR_AT_START",
         log: include_str!("reported/surveys.txt"),
         required: &["uv_thread_create|create a thread|create threads|start a thread"],
-        wrong: &["libc.so", "heap"],
+        forbidden: &["libc.so", "heap"],
     },
     // Node.js under npm: a dependency uses syntax that the runtime is too old for.
     // https://github.com/Vulnogram/Vulnogram/issues/246
@@ -111,7 +111,7 @@ static REPORTS: [Report; 12] = [
         stream: "STDERR_AT_START",
         log: include_str!("reported/notes.txt"),
         required: &["syntaxerror|syntax error"],
-        wrong: &["elifecycle", "complete log", "cannot find module"],
+        forbidden: &["elifecycle", "complete log", "cannot find module"],
     },
     // nginx: an unprivileged user cannot write the PID file.
     // https://github.com/nginx/nginx/issues/659
@@ -121,7 +121,7 @@ static REPORTS: [Report; 12] = [
         stream: "STDERR_AT_START",
         log: include_str!("reported/storefront.txt"),
         required: &["/run/nginx.pid", "permission|not allowed|not writable"],
-        wrong: &["already running", "not executable"],
+        forbidden: &["already running", "not executable"],
     },
     // Rust: a variable that must be a number has other characters. The log does not name the variable.
     // https://github.com/codetheweb/aoede/issues/3
@@ -131,7 +131,7 @@ static REPORTS: [Report; 12] = [
         stream: "STDERR_AT_START",
         log: include_str!("reported/relay.txt"),
         required: &["parseinterror|invaliddigit|not a number|invalid number"],
-        wrong: &["rust_backtrace"],
+        forbidden: &["rust_backtrace"],
     },
     // Elixir: a release without its own Erlang runtime cannot load the modules of the standard library.
     // https://github.com/Recruitee/mix_docker/issues/25
@@ -141,7 +141,7 @@ static REPORTS: [Report; 12] = [
         stream: "STDOUT_AT_START",
         log: include_str!("reported/chat.txt"),
         required: &["load_failed|cannot load|failed to load"],
-        wrong: &["node is not running"],
+        forbidden: &["node is not running"],
     },
     // Flask: every request fails, because a variable is not set. The report has no log; this is Flask's usual one.
     // https://github.com/arubdesu/Moscargo/issues/2
@@ -151,7 +151,7 @@ static REPORTS: [Report; 12] = [
         stream: "STDERR_AT_FAILURE",
         log: include_str!("reported/mirror.txt"),
         required: &["package_root"],
-        wrong: &["exits with", "not ready"],
+        forbidden: &["exits with", "not ready"],
     },
     // Rails: every request fails, because the database has not been migrated.
     // https://github.com/SUSE/Portus/issues/429
@@ -161,7 +161,7 @@ static REPORTS: [Report; 12] = [
         stream: "STDERR_AT_FAILURE",
         log: include_str!("reported/teams.txt"),
         required: &["migrat", "pending|not been|not applied"],
-        wrong: &["exits with", "not ready", "cannot connect"],
+        forbidden: &["exits with", "not ready", "cannot connect"],
     },
     // Go: a request handler treats an empty query result as fatal.
     // https://github.com/alfg/openencoder/issues/47
@@ -171,19 +171,23 @@ static REPORTS: [Report; 12] = [
         stream: "STDERR_AT_FAILURE",
         log: include_str!("reported/render.txt"),
         required: &["no rows"],
-        wrong: &["cannot connect", "refused"],
+        forbidden: &["cannot connect", "refused"],
     },
 ];
 
 impl Report {
-    fn file(&self, ready_timeout: Duration) -> String {
+    fn service_toml(&self, ready_timeout: Duration) -> String {
         let command = match self.behavior {
             Behavior::Exits(code) => format!(r#", "quit", "{code}""#),
             Behavior::Aborts => r#", "raise", "6""#.to_owned(),
             Behavior::Hangs => r#", "sleep", "600000""#.to_owned(),
             Behavior::FailsRequests | Behavior::ExitsOnRequest => String::new(),
         };
-        let (name, stream, seconds) = (self.service, self.stream, ready_timeout.as_secs());
+
+        let name = self.service;
+        let stream = self.stream;
+        let seconds = ready_timeout.as_secs();
+
         // A JSON string is also a TOML string.
         let log = Value::from(self.log.replace("${", "$${"));
         format!(
@@ -194,7 +198,8 @@ impl Report {
     }
 
     fn inject(&self, case: &Case<'_>) {
-        let deploy = |ready_timeout| case.node.deploy_with(&self.file(ready_timeout), &["--wait", "--timeout", "180s"]);
+        let deploy =
+            |ready_timeout| case.node.deploy_with(&self.service_toml(ready_timeout), &["--wait", "--timeout", "180s"]);
         match self.behavior {
             // The crash loop fails the deploy.
             Behavior::Exits(_) | Behavior::Aborts => {
@@ -221,13 +226,13 @@ impl Report {
         let case = Case { node, service: self.service };
         self.inject(&case);
         let injected = Instant::now();
-        let poll = || {
+        let (diagnosis, _) = wait_for("a diagnosis", Duration::MAX, || {
             let diagnosis = node.json(&["why", &case.name()])["diagnosis"].clone();
             let is_late = test_start.elapsed() >= TEST_TIME && injected.elapsed() >= DETECTION_TIME;
             let is_final = is_late && (self.has_symptom(&diagnosis) || injected.elapsed() >= ENGINE_TIMEOUT);
-            (is_final || self.miss(&diagnosis).is_none()).then_some(diagnosis)
-        };
-        let diagnosis = wait_for("a diagnosis", Duration::MAX, poll).0;
+            (is_final || self.unmet_criterion(&diagnosis).is_none()).then_some(diagnosis)
+        });
+
         case.orca(&["rm", "-y", "--detach", &case.name()]);
         diagnosis
     }
@@ -242,11 +247,11 @@ impl Report {
     }
 
     /// The criterion that the cause does not meet. The evidence does not count.
-    fn miss(&self, diagnosis: &Value) -> Option<String> {
+    fn unmet_criterion(&self, diagnosis: &Value) -> Option<String> {
         let cause = diagnosis["cause"].as_str().unwrap_or_default().to_lowercase();
         let absent = self.required.iter().find(|term| !term.split('|').any(|word| cause.contains(word)));
-        let wrong = self.wrong.iter().chain(ALWAYS_WRONG).find(|word| cause.contains(**word));
-        absent.map(|term| format!("lacks `{term}`")).or_else(|| wrong.map(|word| format!("contains `{word}`")))
+        let forbidden = self.forbidden.iter().chain(ALWAYS_FORBIDDEN).find(|word| cause.contains(**word));
+        absent.map(|term| format!("lacks `{term}`")).or_else(|| forbidden.map(|word| format!("contains `{word}`")))
     }
 }
 
@@ -259,18 +264,21 @@ fn the_causes_of_reported_faults_are_named() {
         let threads = REPORTS.each_ref().map(|report| scope.spawn(move || report.diagnose(node, start)));
         threads.map(|thread| thread.join().unwrap())
     });
+
     let mut misses = Vec::new();
     for (report, diagnosis) in REPORTS.iter().zip(&diagnoses) {
         let text = |key: &str| diagnosis[key].as_str().unwrap_or("(none)");
-        match report.miss(diagnosis) {
+        match report.unmet_criterion(diagnosis) {
             None => eprintln!("hit   {}", report.service),
             Some(reason) => {
                 eprintln!("MISS  {}: the cause {reason}", report.service);
                 misses.push(report.service);
             }
         }
+
         eprintln!("      cause: {}\n      fix:   {}", text("cause"), text("fix"));
     }
+
     eprintln!("{} of {} causes named in {:.0?}", REPORTS.len() - misses.len(), REPORTS.len(), start.elapsed());
     misses.retain(|service| !KNOWN_MISSES.contains(service));
     assert!(misses.is_empty(), "misses that are not in KNOWN_MISSES: {misses:?}");

@@ -13,15 +13,19 @@ use orca_tests::sim::{self, World, autoscale, gpus, links, rollouts};
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
-    let (mut seeds, mut from, mut one, mut story) = (1_000, 0, None, false);
+    let mut seeds = 1_000;
+    let mut first_seed = 0;
+    let mut single_seed = None;
+    let mut print_trace = false;
     let mut run_seed: fn(u64) -> World = sim::run_seed;
+
     while let Some(argument) = arguments.next() {
-        let mut number = || arguments.next().as_deref().and_then(parse);
+        let mut next_number = || arguments.next().as_deref().and_then(parse_number);
         match argument.as_str() {
-            "--seeds" => seeds = number().unwrap_or(seeds),
-            "--from" => from = number().unwrap_or(from),
-            "--seed" => one = number(),
-            "--story" => story = true,
+            "--seeds" => seeds = next_number().unwrap_or(seeds),
+            "--from" => first_seed = next_number().unwrap_or(first_seed),
+            "--seed" => single_seed = next_number(),
+            "--story" => print_trace = true,
             "--workload" => match arguments.next().as_deref() {
                 Some("general") => run_seed = sim::run_seed,
                 Some("rollouts") => run_seed = rollouts::run_seed,
@@ -34,12 +38,12 @@ fn main() -> ExitCode {
                 }
             },
             "--tell" => {
-                let told = arguments.next().and_then(|file| std::fs::read_to_string(file).ok());
-                let Some(told) = told else {
+                let scenario = arguments.next().and_then(|file| std::fs::read_to_string(file).ok());
+                let Some(scenario) = scenario else {
                     println!("--tell wants a story's file");
                     return ExitCode::from(2);
                 };
-                print!("{}", orca_tests::script::run(&told));
+                print!("{}", orca_tests::script::run(&scenario));
                 return ExitCode::SUCCESS;
             }
             other => {
@@ -50,25 +54,28 @@ fn main() -> ExitCode {
             }
         }
     }
-    if let Some(seed) = one {
+
+    if let Some(seed) = single_seed {
         let world = run_seed(seed);
-        if story {
-            println!("{}", world.story.join("\n"));
+        if print_trace {
+            println!("{}", world.trace.join("\n"));
         }
         println!("seed {seed:#x}: {} entries in the log, settled\n{}", world.log.len(), world.describe());
         return ExitCode::SUCCESS;
     }
-    let begun = std::time::Instant::now();
-    let entries = run(from..from + seeds, run_seed);
+
+    let started = std::time::Instant::now();
+    let entries = run_seeds(first_seed..first_seed + seeds, run_seed);
     println!(
-        "{seeds} seeds from {from}, {entries} log entries, {:.1} s: every promise held",
-        begun.elapsed().as_secs_f64()
+        "{seeds} seeds from {first_seed}, {entries} log entries, {:.1} s: every promise held",
+        started.elapsed().as_secs_f64()
     );
+
     ExitCode::SUCCESS
 }
 
 /// Runs the seeds on all cores in numerical order, and returns the total length of the logs.
-fn run(seeds: Range<u64>, run_seed: fn(u64) -> World) -> u64 {
+fn run_seeds(seeds: Range<u64>, run_seed: fn(u64) -> World) -> u64 {
     let next = AtomicU64::new(seeds.start);
     let entries = AtomicU64::new(0);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -85,10 +92,12 @@ fn run(seeds: Range<u64>, run_seed: fn(u64) -> World) -> u64 {
             });
         }
     });
+
     entries.into_inner()
 }
 
-fn parse(text: &str) -> Option<u64> {
+/// Parses a decimal number, or a hexadecimal one with the prefix `0x`.
+fn parse_number(text: &str) -> Option<u64> {
     match text.strip_prefix("0x") {
         Some(hex) => u64::from_str_radix(hex, 16).ok(),
         None => text.parse().ok(),

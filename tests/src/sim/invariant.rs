@@ -8,7 +8,7 @@
 //! | 4 two live replicas never hold one exclusive volume | [`exclusive_volume`] |
 //! | 5 tables name only replicas last reported ready, on nodes that are not suspect or that peers reach | [`tables`] |
 //! | 6 an unchanged specification causes no action | [`unchanged`] |
-//! | 7 a new leader decides only after every node has reported or timed out | [`first_judgement`] |
+//! | 7 a new leader decides only after every node has reported or timed out | [`first_decision`] |
 //! | 8 when faults stop, the cluster converges and emits no further actions | [`settled`] |
 //! | 11 a replica is stopped only when its requests, and its connections if another replica serves, have ended or its drain time is over | [`drained`] |
 //! | 12 a due time starts at most once, and never if it was skipped | [`schedule`] |
@@ -31,7 +31,7 @@ pub mod data;
 pub mod drained;
 pub mod emptied;
 pub mod exclusive_volume;
-pub mod first_judgement;
+pub mod first_decision;
 pub mod generation;
 pub mod gpus;
 pub mod intent;
@@ -57,7 +57,7 @@ use orca_model::time::Timestamp;
 
 /// The state needed to check the invariants.
 #[derive(Debug, Default)]
-pub struct Ledger {
+pub struct Tracker {
     /// When a proxy could last send a new request to each draining replica.
     pub drains: BTreeMap<ReplicaId, Timestamp>,
     /// Draining replicas whose node was declared dead meanwhile. Their drain is not awaited.
@@ -65,15 +65,15 @@ pub struct Ledger {
     /// Replicas that the leader stopped while no other replica of their service was ready.
     pub unserved: BTreeSet<ReplicaId>,
     /// When a node was last down or unreachable.
-    pub away: Timestamp,
+    pub last_outage: Timestamp,
     /// Which service had a ready replica for each route, by the newest tables.
     pub served: BTreeMap<RouteKey, ServiceName>,
     /// The second in which each node last acted, and its number of actions.
     pub actions: BTreeMap<NodeId, (u64, usize)>,
     /// The replica that started each scheduled run, by service, schedule and due time.
     pub runs: BTreeMap<(ServiceName, String, Timestamp), ReplicaId>,
-    /// The last term in which there were orders.
-    pub judged: u64,
-    pub data: data::Ledger,
-    pub intent: intent::Ledger,
+    /// The last term in which the leader acted.
+    pub last_deciding_term: u64,
+    pub data: data::Tracker,
+    pub intent: intent::Tracker,
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::peers::{LinkFailure, LinkStatus, PeerLink};
+use orca_model::time::Timestamp;
 use rand::Rng;
 
 use super::{Faults, Setup, World, invariant, workload};
@@ -15,62 +16,77 @@ use super::{Faults, Setup, World, invariant, workload};
 const TICK: Duration = Duration::from_millis(20);
 /// Several times the duration of a rollout.
 const WAIT_MAX: Duration = Duration::from_secs(180);
-/// From a new probe result until every proxy uses the tables that follow from it, and longer than it takes to declare a
-/// node dead.
+/// The time from a new probe result until every proxy uses the resulting tables. It is longer than the time to
+/// declare a node dead.
 const PROPAGATION: Duration = Duration::from_secs(7);
 const MESH_PORT: u16 = 6881;
 const DB: &str = "[[service]]\nname = \"db\"\nimage = \"ok:1\"\nport = 80\n\
                   [[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
 
-/// Panics with the story if an invariant is violated.
+/// Panics with the event trace if an invariant is violated.
 pub fn run_seed(seed: u64) -> World {
     let mut world = World::new(Setup { seed, nodes: 3 + seed % 3, faults: Faults::default() });
     world.workload = "links";
-    let (db, web) = (world.service("app/db"), world.service("app/web"));
+    let db = world.service("app/db");
+    let web = world.service("app/web");
     let replicas = world.rng.random_range(1..=4);
     report_probes(&mut world, |_, _| true);
     deploy(&mut world, &format!("{DB}{}", web_toml(1, replicas)));
     settle(&mut world);
 
     let placed = world.state.placements_of(&db).map(|(id, placement)| (id, placement.node)).next();
-    let Some((replica, cut)) = placed else { world.broken("the database was not placed") };
-    let mut peers: Vec<NodeId> = world.nodes.keys().copied().filter(|node| *node != cut).collect();
+    let Some((replica, cut_node)) = placed else { world.fail("the database was not placed") };
+    let mut peers: Vec<NodeId> = world.nodes.keys().copied().filter(|node| *node != cut_node).collect();
     let leader = peers.remove(world.rng.random_range(0..peers.len()));
-    let check = |world: &World| invariant::linked::check(world, &peers, cut, &[&db, &web]);
+    let check = |world: &World| invariant::linked::check(world, &peers, cut_node, &[&db, &web]);
 
-    world.cut_off(cut);
+    world.cut_off(cut_node);
     let detection = Duration::from_millis(world.rng.random_range(1_000..3_000));
     advance(&mut world, detection, check);
-    report_probes(&mut world, |from, to| (from, to) != (leader, cut) && (from, to) != (cut, leader));
+    report_probes(&mut world, |from, to| (from, to) != (leader, cut_node) && (from, to) != (cut_node, leader));
     advance(&mut world, PROPAGATION, check);
     invariant::tables::check_suspects(&world);
 
-    let wait_for = |world: &mut World, what: &str, condition: &dyn Fn(&World) -> bool| {
-        let deadline = world.now + WAIT_MAX;
-        while !condition(world) {
-            if world.now >= deadline {
-                world.broken(&format!("timed out waiting for {what} while {cut} is cut off:\n{}", world.describe()));
-            }
-            advance(world, TICK, check);
-        }
-    };
-    let is_replaced = |world: &World| world.state.placements_of(&web).all(|(_, placement)| placement.node != cut);
-    wait_for(&mut world, "the replacement of replicas", &is_replaced);
+    wait_until(&mut world, cut_node, "the replacement of replicas", check, |world| {
+        world.state.placements_of(&web).all(|(_, placement)| placement.node != cut_node)
+    });
     deploy(&mut world, &web_toml(2, replicas));
-    wait_for(&mut world, "a rollout", &|world: &World| has_settled(world, &web));
+    wait_until(&mut world, cut_node, "a rollout", check, |world| has_settled(world, &web));
 
     if world.rng.random_bool(0.5) {
-        report_probes(&mut world, |from, to| from != cut && to != cut);
+        report_probes(&mut world, |from, to| from != cut_node && to != cut_node);
         world.advance(PROPAGATION);
         invariant::tables::check_suspects(&world);
     }
+
     report_probes(&mut world, |_, _| true);
-    world.heal(cut);
+    world.heal(cut_node);
     settle(&mut world);
     if !world.state.placements.contains_key(&replica) {
-        world.broken(&format!("{replica} has a volume and was replaced"));
+        world.fail(&format!("{replica} has a volume and was replaced"));
     }
+
     world
+}
+
+/// Advances time until the condition holds, and calls `check` after each tick.
+fn wait_until(
+    world: &mut World,
+    cut_node: NodeId,
+    description: &str,
+    check: impl Fn(&World),
+    condition: impl Fn(&World) -> bool,
+) {
+    let deadline = world.now + WAIT_MAX;
+    while !condition(world) {
+        if world.now >= deadline {
+            world.fail(&format!(
+                "timed out waiting for {description} while {cut_node} is cut off:\n{}",
+                world.describe()
+            ));
+        }
+        advance(world, TICK, &check);
+    }
 }
 
 /// The mesh address of a node.
@@ -93,22 +109,25 @@ fn has_settled(world: &World, service: &ServiceName) -> bool {
 
 /// Sets the probe results that the nodes send with their next reports.
 fn report_probes(world: &mut World, reaches: impl Fn(NodeId, NodeId) -> bool) {
-    let (ids, since): (Vec<NodeId>, _) = (world.nodes.keys().copied().collect(), world.now);
+    let ids: Vec<NodeId> = world.nodes.keys().copied().collect();
+    let since = world.now;
     for node in world.nodes.values_mut() {
         let from = node.id;
-        let link = |to: NodeId| {
-            let status = match reaches(from, to) {
-                true => LinkStatus::Reachable,
-                false => LinkStatus::Unreachable { since, failure: LinkFailure::Timeout },
-            };
-            PeerLink { node: to, address: mesh_address(to), local_port: MESH_PORT, status }
-        };
-        node.peers = ids.iter().copied().filter(|to| *to != from).map(link).collect();
+        let peers = ids.iter().copied().filter(|to| *to != from);
+        node.peers = peers.map(|to| peer_link(to, reaches(from, to), since)).collect();
     }
 }
 
-fn advance(world: &mut World, span: Duration, check: impl Fn(&World)) {
-    let until = world.now + span;
+fn peer_link(peer: NodeId, is_reachable: bool, since: Timestamp) -> PeerLink {
+    let status = match is_reachable {
+        true => LinkStatus::Reachable,
+        false => LinkStatus::Unreachable { since, failure: LinkFailure::Timeout },
+    };
+    PeerLink { node: peer, address: mesh_address(peer), local_port: MESH_PORT, status }
+}
+
+fn advance(world: &mut World, duration: Duration, check: impl Fn(&World)) {
+    let until = world.now + duration;
     while world.now < until {
         world.advance(TICK);
         check(world);
@@ -117,7 +136,7 @@ fn advance(world: &mut World, span: Duration, check: impl Fn(&World)) {
 
 fn settle(world: &mut World) {
     if !world.settle(WAIT_MAX) {
-        world.broken(&format!("the cluster does not settle:\n{}", world.describe()));
+        world.fail(&format!("the cluster does not settle:\n{}", world.describe()));
     }
     world.check_settled();
 }

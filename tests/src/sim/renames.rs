@@ -26,10 +26,10 @@ impl World {
         Ok(self.command(command))
     }
 
-    /// The same for a user who ignores the result.
-    pub fn attempt(&mut self, command: Command, allow_empty_volumes: bool) {
+    /// Like [`World::request`], but only records a refusal in the trace.
+    pub fn try_request(&mut self, command: Command, allow_empty_volumes: bool) {
         if let Err(hazard) = self.request(command, allow_empty_volumes) {
-            self.tell(format!("refused: {}", hazard.message));
+            self.record(format!("refused: {}", hazard.message));
         }
     }
 }
@@ -44,7 +44,7 @@ pub fn volume_name(world: &World) -> Label {
 }
 
 /// Renames something after some of the commands, in every second seed.
-pub fn act(world: &mut World) {
+pub fn perform_random_action(world: &mut World) {
     if world.seed.is_multiple_of(2) || world.state.version < ClusterVersion::V3 {
         return;
     }
@@ -55,15 +55,16 @@ pub fn act(world: &mut World) {
         3 => edit_volume_name(world),
         _ => None,
     };
+
     if let Some(command) = command {
-        world.attempt(command, false);
+        world.try_request(command, false);
     }
 }
 
 fn rename_service(world: &mut World) -> Option<Command> {
     let mut put = current_files(world);
     let mut spec = SERVICES.iter().find_map(|name| put.services.remove(&label(name)))?;
-    spec.name = alternative(SERVICES, &spec.name);
+    spec.name = other_name(SERVICES, &spec.name);
 
     put.services.insert(spec.name.clone(), spec);
     put.prune = world.rng.random_bool(0.7);
@@ -72,7 +73,7 @@ fn rename_service(world: &mut World) -> Option<Command> {
 
 fn rename_volume(world: &World) -> Command {
     let volume = VolumeName { project: label("app"), volume: volume_name(world) };
-    Command::Volume(VolumeUpdate::Rename { to: alternative(VOLUMES, &volume.volume), volume })
+    Command::Volume(VolumeUpdate::Rename { to: other_name(VOLUMES, &volume.volume), volume })
 }
 
 /// Changes the name only in the files. Invariant 18 fails if the guard accepts that.
@@ -88,7 +89,7 @@ fn edit_volume_name(world: &World) -> Option<Command> {
         .current_volume(&VolumeName::of(&service, &volume))
         .filter(|record| record.status == VolumeStatus::Ready)?;
 
-    spec.volumes[0].source = VolumeSource::Named(alternative(VOLUMES, &volume));
+    spec.volumes[0].source = VolumeSource::Named(other_name(VOLUMES, &volume));
     Some(Command::PutServices(put))
 }
 
@@ -100,7 +101,7 @@ fn current_files(world: &World) -> PutServices {
     PutServices::replacing(Project { name: label("app"), services })
 }
 
-fn alternative(names: [&str; 2], current: &Label) -> Label {
+fn other_name(names: [&str; 2], current: &Label) -> Label {
     label(if current.as_str() == names[0] { names[1] } else { names[0] })
 }
 

@@ -10,7 +10,7 @@ use orca_model::command::Command;
 use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::Phase as ReplicaPhase;
 use orca_model::report::waiting::Waiting;
-use orca_model::state::{Availability, Deployed, Direction, Placement, PlacementState};
+use orca_model::state::{Availability, Deployed, Direction, Placement, PlacementState, State};
 use rand::Rng;
 
 use super::invariant::intent::PLACED_WITHIN;
@@ -58,9 +58,9 @@ enum Phase {
     Starting,
     /// The first new replica is ready.
     Ready,
-    /// An old replica leaves.
+    /// An old replica is draining.
     Draining,
-    /// The new revision has failed.
+    /// The new revision has failed, and is being rolled back.
     Returning,
     Done,
 }
@@ -87,12 +87,12 @@ struct Run {
     has_worker: bool,
     /// The image tag of the last deploy.
     tag: u32,
-    /// At most one of each, so that one node can always take replicas.
+    /// At most one node is drained and at most one is lost, so that one node can always take replicas.
     drained: Option<NodeId>,
     lost: Option<NodeId>,
 }
 
-/// Panics with the story if an invariant is violated.
+/// Panics with the event trace if an invariant is violated.
 pub fn run_seed(seed: u64) -> World {
     let index = (seed % COMBINATIONS) as usize;
     let strategy = STRATEGIES[index % STRATEGIES.len()];
@@ -102,24 +102,27 @@ pub fn run_seed(seed: u64) -> World {
     let mut world = World::new(Setup { seed, nodes: 3, faults: Faults::default() });
     world.workload = "rollouts";
     world.invariants.intent.is_enforced = true;
-    let (web, has_worker) = (world.service("app/web"), world.rng.random_bool(0.5));
+
+    let web = world.service("app/web");
+    let has_worker = world.rng.random_bool(0.5);
     let mut run = Run { world, web, strategy, has_worker, tag: 0, drained: None, lost: None };
     run.deploy("ok", None);
-    run.until("the first deploy", |run| run.is_at_rest() && run.deployed().settled.is_some());
+    run.wait_until("the first deploy", |run| run.is_settled() && run.deployed().settled.is_some());
 
-    run.reach(phase);
+    run.advance_to_phase(phase);
     run.disturb(first);
     for _ in 0..run.world.rng.random_range(0..3) {
         run.pause();
         let next = run.pick(&DISTURBANCES);
         run.disturb(next);
     }
+
     run.finish();
     run.world
 }
 
 impl Run {
-    fn reach(&mut self, phase: Phase) {
+    fn advance_to_phase(&mut self, phase: Phase) {
         let release = match phase {
             Phase::Release => self.pick(&[Some("ok"), Some("fail")]),
             Phase::Accepted => self.pick(&[None, Some("ok"), Some("fail")]),
@@ -127,31 +130,39 @@ impl Run {
                 self.pick(&[None, None, Some("ok")])
             }
         };
+
         let behaviour = if phase == Phase::Returning { self.pick(&["crash", "unstable", "errs"]) } else { "ok" };
         self.deploy(behaviour, release);
-        self.until(&format!("the phase {phase:?}"), |run| {
+        self.wait_until(&format!("the phase {phase:?}"), |run| {
             if matches!(phase, Phase::Draining | Phase::Done) {
                 run.promote_if_waiting();
             }
-            run.is_in(phase)
+            run.is_in_phase(phase)
         });
     }
 
-    fn is_in(&self, phase: Phase) -> bool {
+    fn is_in_phase(&self, phase: Phase) -> bool {
         let mut placements = self.world.state.placements_of(&self.web);
         match phase {
             Phase::Accepted => true,
-            Phase::Release => placements.any(|(_, it)| matches!(it.state, PlacementState::Once { .. })),
-            Phase::Starting => placements.any(|(_, it)| it.revision == NEW && it.state == PlacementState::Serve),
-            Phase::Ready => placements.any(|(id, it)| it.revision == NEW && self.is_ready(id, it)),
-            Phase::Draining => placements.any(|(_, it)| it.revision != NEW && it.state != PlacementState::Serve),
-            Phase::Returning => self.deployed().rollout.as_ref().is_some_and(|it| it.direction != Direction::Forward),
+            Phase::Release => placements.any(|(_, placement)| matches!(placement.state, PlacementState::Once { .. })),
+            Phase::Starting => {
+                placements.any(|(_, placement)| placement.revision == NEW && placement.state == PlacementState::Serve)
+            }
+            Phase::Ready => placements.any(|(id, placement)| placement.revision == NEW && self.is_ready(id, placement)),
+            Phase::Draining => {
+                placements.any(|(_, placement)| placement.revision != NEW && placement.state != PlacementState::Serve)
+            }
+            Phase::Returning => {
+                self.deployed().rollout.as_ref().is_some_and(|rollout| rollout.direction != Direction::Forward)
+            }
             Phase::Done => self.deployed().rollout.is_none(),
         }
     }
 
     fn disturb(&mut self, disturbance: Disturbance) {
-        self.world.tell(format!("disturbance: {disturbance:?}"));
+        self.world.record(format!("disturbance: {disturbance:?}"));
+
         let service = self.web.clone();
         let command = match disturbance {
             Disturbance::Scale => Command::Scale { service, replicas: self.pick(&[1, 2, 3, 5]) },
@@ -165,7 +176,7 @@ impl Run {
             Disturbance::Promote => Command::Promote { service },
             Disturbance::Rollback => workload::rollback(&self.world, service),
             Disturbance::Drain => {
-                let node = self.drained.unwrap_or_else(|| self.victim());
+                let node = self.drained.unwrap_or_else(|| self.pick_node());
                 self.drained = Some(node);
                 Command::SetNodeDuty { node, duty: Availability::Drain }
             }
@@ -176,7 +187,7 @@ impl Run {
                 return self.deploy(behaviour, release);
             }
             Disturbance::NodeLoss => {
-                let node = self.lost.unwrap_or_else(|| self.victim());
+                let node = self.lost.unwrap_or_else(|| self.pick_node());
                 self.lost = Some(node);
                 return self.world.cut_off(node);
             }
@@ -185,32 +196,40 @@ impl Run {
         self.world.command(command);
     }
 
-    /// Leaves time for the effects of the disturbances, then removes every obstacle and waits for the result.
+    /// Leaves time for the effects of the disturbances, then undoes those that block the rollout, and waits for the result.
     fn finish(&mut self) {
         if let Some(node) = self.lost {
-            self.until("the loss of the node", |run| run.world.state.nodes[&node].dead);
+            self.wait_until("the loss of the node", |run| run.world.state.nodes[&node].dead);
         }
+
         let deadline = self.world.now + PLACED_WITHIN + Duration::from_secs(1);
-        self.until("the end of the rollout", |run| run.deployed().rollout.is_none() || run.world.now >= deadline);
+        self.wait_until("the end of the rollout", |run| run.deployed().rollout.is_none() || run.world.now >= deadline);
         if let Some(node) = self.lost {
             self.world.heal(node);
         }
+
         self.world.command(Command::Start { service: self.web.clone() });
         if let Some(node) = self.drained {
-            // Before any promotion: a canary does not hold up a drain.
-            self.until("the drain", |run| run.world.state.placements_of(&run.web).all(|(_, it)| it.node != node));
+            // This precedes any promotion, because a canary must not delay a drain.
+            self.wait_until("the drain", |run| {
+                run.world.state.placements_of(&run.web).all(|(_, placement)| placement.node != node)
+            });
         }
-        self.until("the services to be as deployed", |run| {
+
+        self.wait_until("the services to be as deployed", |run| {
             run.promote_if_waiting();
-            run.is_at_rest()
+            run.is_settled()
         });
+
         self.world.check_settled();
     }
 
-    /// New images for all services, in place of any rollout.
+    /// Deploys new images for all services, and replaces any rollout in progress.
     fn deploy(&mut self, behaviour: &str, release: Option<&str>) {
         self.tag += 1;
-        let (tag, strategy, replicas) = (self.tag, self.strategy, self.pick(&[1, 1, 2, 3]));
+        let tag = self.tag;
+        let strategy = self.strategy;
+        let replicas = self.pick(&[1, 1, 2, 3]);
         let release = release.map(|command| format!("release.command = [\"{command}\"]\n")).unwrap_or_default();
         let strip = if tag.is_multiple_of(2) { "strip_prefix = \"/api\"\n" } else { "" };
         let timeouts = "[service.deploy]\nready_timeout_secs = 20\ndrain_timeout_secs = 1\n";
@@ -218,31 +237,29 @@ impl Run {
             "[[service]]\nname = \"web\"\nimage = \"{behaviour}:{tag}\"\nport = 80\nreplicas = {replicas}\n\
              routes = [\"/api/*\"]\nenv.KEY = \"${{secrets.KEY}}\"\n{strip}{release}{timeouts}{strategy}\n"
         );
+
         if self.has_worker {
             text += &format!(
                 "[[service]]\nname = \"worker\"\nimage = \"ok:{tag}\"\nport = 80\ndepends_on = [\"web\"]\n{timeouts}"
             );
         }
+
         self.world.command(workload::put(workload::project(&text), false, true));
     }
 
     fn promote_if_waiting(&mut self) {
         let waiting = self.world.leader.as_ref().and_then(|leader| leader.waiting().get(&self.web));
-        let is_waiting = waiting.is_some_and(|all| all.iter().any(|it| matches!(it, Waiting::ForPromotion { .. })));
+        let is_waiting =
+            waiting.is_some_and(|reasons| reasons.iter().any(|reason| matches!(reason, Waiting::ForPromotion { .. })));
         if is_waiting && self.deployed().rollout.as_ref().is_some_and(|rollout| !rollout.promoted) {
             self.world.command(Command::Promote { service: self.web.clone() });
         }
     }
 
-    fn is_at_rest(&self) -> bool {
+    fn is_settled(&self) -> bool {
         let state = &self.world.state;
-        let is_complete = |(name, deployed): (&ServiceName, &Deployed)| {
-            deployed.rollout.is_none()
-                && state.placements_of(name).count() == deployed.wanted() as usize
-                && state.placements_of(name).all(|(_, placement)| placement.revision == deployed.template())
-        };
         let mut containers = self.world.nodes.values().flat_map(|node| node.runtime.containers.keys());
-        state.services.iter().all(is_complete)
+        state.services.iter().all(|(name, deployed)| is_fully_placed(state, name, deployed))
             && state.placements.iter().all(|(id, placement)| self.is_ready(*id, placement))
             && containers.all(|id| state.placements.contains_key(id))
     }
@@ -253,8 +270,9 @@ impl Run {
     }
 
     /// The node of one of the containers of `web`, or any node if it has none.
-    fn victim(&mut self) -> NodeId {
-        let mut nodes: Vec<NodeId> = self.world.state.placements_of(&self.web).map(|(_, it)| it.node).collect();
+    fn pick_node(&mut self) -> NodeId {
+        let mut nodes: Vec<NodeId> =
+            self.world.state.placements_of(&self.web).map(|(_, placement)| placement.node).collect();
         if nodes.is_empty() {
             nodes.extend(self.world.nodes.keys());
         }
@@ -265,11 +283,11 @@ impl Run {
         &self.world.state.services[&self.web]
     }
 
-    fn until(&mut self, what: &str, mut condition: impl FnMut(&mut Run) -> bool) {
+    fn wait_until(&mut self, description: &str, mut condition: impl FnMut(&mut Run) -> bool) {
         let deadline = self.world.now + WAIT_MAX;
         while !condition(self) {
             if self.world.now >= deadline {
-                self.world.broken(&format!("timed out waiting for {what}:\n{}", self.world.describe()));
+                self.world.fail(&format!("timed out waiting for {description}:\n{}", self.world.describe()));
             }
             self.world.advance(TICK);
         }
@@ -283,4 +301,11 @@ impl Run {
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.world.rng.random_range(0..choices.len())]
     }
+}
+
+/// Whether the service has no rollout, and exactly the desired replicas of its current revision.
+fn is_fully_placed(state: &State, name: &ServiceName, deployed: &Deployed) -> bool {
+    deployed.rollout.is_none()
+        && state.placements_of(name).count() == deployed.wanted() as usize
+        && state.placements_of(name).all(|(_, placement)| placement.revision == deployed.template())
 }

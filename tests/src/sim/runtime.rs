@@ -36,21 +36,21 @@ const BRIDGE: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 0);
 pub struct Runtime {
     pub containers: BTreeMap<ReplicaId, Container>,
     requests: BTreeMap<u64, Request>,
-    requests_begun: u64,
+    requests_started: u64,
     /// Idle TCP connections from this node to each replica. Only the replica closes them, when it exits.
     pub connections: BTreeMap<ReplicaId, u32>,
-    counted: BTreeMap<ServiceName, Arc<ServiceTraffic>>,
+    traffic: BTreeMap<ServiceName, Arc<ServiceTraffic>>,
     pub storage: Storage,
     /// Running containers are unaffected, but the engine accepts no requests.
     pub engine_down: bool,
     /// The replicas whose probes time out.
     pub overloaded: BTreeSet<ReplicaId>,
     /// The one-off containers created on this node. Each is recorded before its creation.
-    made: BTreeSet<ReplicaId>,
+    created_one_offs: BTreeSet<ReplicaId>,
     /// The digest that each replica fetched last.
     fetched: BTreeMap<ReplicaId, String>,
     /// The number of actions on each replica, excluding probes.
-    pub touched: BTreeMap<ReplicaId, u64>,
+    pub action_counts: BTreeMap<ReplicaId, u64>,
     /// From the tables that were last applied.
     overlay: Option<Arc<Overlay>>,
 }
@@ -69,12 +69,13 @@ pub struct Container {
     subnet: Ipv4Addr,
     /// The last part of its address, while it runs.
     host: Option<u8>,
+    /// The time of its start, while it runs.
     pub running: Option<Timestamp>,
     /// The exit code of a one-off container.
     pub once: Option<i64>,
     /// Counts starts, so that events for an earlier start do not affect the current one.
-    pub start: u64,
-    exit: i64,
+    pub start_count: u64,
+    last_exit_code: i64,
 }
 
 #[derive(Debug, Clone)]
@@ -83,7 +84,7 @@ struct Request {
     replica: ReplicaId,
     revision: Revision,
     /// The request fails.
-    errs: bool,
+    fails: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -94,24 +95,26 @@ pub enum Event {
 
 /// An action's result, its completion time and its follow-up events.
 #[derive(Debug)]
-pub struct Done {
+pub struct Execution {
     pub millis: u64,
-    pub finished: ActionResult,
+    pub result: ActionResult,
     pub events: Vec<(u64, Event)>,
 }
 
 impl Runtime {
-    pub fn carry_out(&mut self, task: &Task, now: Timestamp, rng: &mut StdRng) -> Done {
+    /// Performs a task of the reconciler immediately. The caller delivers the result after the returned duration.
+    pub fn execute(&mut self, task: &Task, now: Timestamp, rng: &mut StdRng) -> Execution {
         let mut events = Vec::new();
-        if let Some((replica, desired)) = touches(task) {
-            *self.touched.entry(replica).or_default() += 1;
-            let module = desired.is_some_and(|desired| matches!(desired.workload, Workload::Module(_)));
-            if self.engine_down && !module {
+        if let Some((replica, desired)) = changed_replica(task) {
+            *self.action_counts.entry(replica).or_default() += 1;
+            let is_module = desired.is_some_and(|desired| matches!(desired.workload, Workload::Module(_)));
+            if self.engine_down && !is_module {
                 let cause = Cause::NoEngine { reason: "connection refused".to_owned() };
-                return Done { millis: 1, finished: ActionResult::Failed(cause), events };
+                return Execution { millis: 1, result: ActionResult::Failed(cause), events };
             }
         }
-        let (millis, finished) = match task {
+
+        let (millis, result) = match task {
             Task::Fetch { replica, desired, .. } => {
                 let image = match &desired.workload {
                     Workload::Container(container) => container.image.clone(),
@@ -124,7 +127,7 @@ impl Runtime {
                     Some("stalls") => STALL_MILLIS,
                     Some(_) | None => rng.random_range(5..400),
                 };
-                let finished = match millis {
+                let result = match millis {
                     _ if image.starts_with("missing") => {
                         ActionResult::Failed(Cause::ImageMissing { image, present: false })
                     }
@@ -138,6 +141,7 @@ impl Runtime {
                             Workload::Container(container) => container.digest.clone().or(container.content.clone()),
                             Workload::Module(_) => None,
                         };
+
                         // A tag such as `1-moves` refers to another image at every pull.
                         let version = if tag.ends_with("-moves") { replica.to_string() } else { String::new() };
                         let digest = pinned.unwrap_or_else(|| format!("sha256:{image}{version}"));
@@ -145,35 +149,40 @@ impl Runtime {
                         ActionResult::Fetched { digest: Some(digest), image, pulled }
                     }
                 };
-                (millis, finished)
+
+                (millis, result)
             }
             // A container that was created and has disappeared is not created again.
             Task::Create { replica, desired, .. }
-                if desired.duty == DesiredPhase::Once && !self.made.insert(*replica) =>
+                if desired.duty == DesiredPhase::Once && !self.created_one_offs.insert(*replica) =>
             {
-                let finished = match self.containers.contains_key(replica) {
+                let result = match self.containers.contains_key(replica) {
                     true => ActionResult::Created,
                     false => ActionResult::Failed(Cause::Lost),
                 };
-                (rng.random_range(5..100), finished)
+                (rng.random_range(5..100), result)
             }
-            Task::Start { replica, desired, .. } if desired.duty == DesiredPhase::Once && self.has_ended(*replica) => {
-                (5, ActionResult::Ended(Exited { code: self.containers[replica].exit, ..Exited::default() }))
+            Task::Start { replica, desired, .. } if desired.duty == DesiredPhase::Once && self.has_exited(*replica) => {
+                (5, ActionResult::Ended(Exited { code: self.containers[replica].last_exit_code, ..Exited::default() }))
             }
             Task::Create { replica, desired, image, .. } => {
                 if let (Workload::Container(container), Some(fetched)) = (&desired.workload, self.fetched.get(replica))
                 {
-                    let is_pinned =
-                        container.digest.as_ref().map_or(!container.image.ends_with("-moves"), |it| it == fetched);
+                    let is_pinned = container
+                        .digest
+                        .as_ref()
+                        .map_or(!container.image.ends_with("-moves"), |digest| digest == fetched);
                     assert!(
                         is_pinned && !container.awaits_digest,
                         "{replica} is created from an image that is not pinned"
                     );
                 }
+
                 if let Err(cause) = self.storage.attach(*replica, desired) {
-                    self.made.remove(replica);
-                    return Done { millis: 5, finished: ActionResult::Failed(cause), events };
+                    self.created_one_offs.remove(replica);
+                    return Execution { millis: 5, result: ActionResult::Failed(cause), events };
                 }
+
                 let volumes = named_volumes(desired);
                 let subnet = self.overlay.as_ref().and_then(|overlay| overlay.subnet(&desired.service.project));
                 let container = Container {
@@ -191,10 +200,11 @@ impl Runtime {
                     host: None,
                     running: None,
                     once: (desired.duty == DesiredPhase::Once).then(|| exit_code(&desired.workload)),
-                    start: 0,
-                    exit: 0,
+                    start_count: 0,
+                    last_exit_code: 0,
                 };
                 self.containers.insert(*replica, container);
+
                 (rng.random_range(5..100), ActionResult::Created)
             }
             Task::Start { replica, desired, .. } if self.is_outdated(*replica, desired) => {
@@ -204,11 +214,12 @@ impl Runtime {
             }
             Task::Start { replica, .. } => match self.containers.get(replica).map(|_| self.free_host()) {
                 Some(host) => {
-                    let container = self.containers.get_mut(replica).expect("it was there just now");
+                    let container = self.containers.get_mut(replica).expect("the container was found above");
                     container.running = Some(now);
                     container.host = Some(host);
-                    container.start += 1;
-                    let start = container.start;
+                    container.start_count += 1;
+
+                    let start = container.start_count;
                     if let Some(code) = container.once {
                         events.push((rng.random_range(50..5_000), Event::Exits { replica: *replica, start, code }));
                     } else if container.image.starts_with("crash") {
@@ -218,6 +229,7 @@ impl Runtime {
                         let uptime = if container.port.is_some() { 3_000 } else { 8_000 };
                         events.push((uptime, Event::Exits { replica: *replica, start, code: 1 }));
                     }
+
                     let address = container.address();
                     (rng.random_range(5..200), ActionResult::Started { address, has_check: false })
                 }
@@ -228,28 +240,29 @@ impl Runtime {
             }
             Task::Probe { replica, probe, .. } => {
                 // A probe of `/broken` never succeeds.
-                let asked = !matches!(&probe.check, Check::Http(path) if path == "/broken");
-                let passes = asked && self.containers.get(replica).is_some_and(|container| container.is_ready(now));
+                let is_valid_path = !matches!(&probe.check, Check::Http(path) if path == "/broken");
+                let passes =
+                    is_valid_path && self.containers.get(replica).is_some_and(|container| container.is_ready(now));
                 (rng.random_range(1..5), ActionResult::Probed(if passes { Ok(()) } else { Err(ProbeFailure::Refused) }))
             }
             Task::Inspect { .. } => (5, ActionResult::Listening(Some(Vec::new()))),
             Task::Stop { replica, .. } => {
                 if let Some(container) = self.containers.get_mut(replica) {
-                    container.end(143);
+                    container.exit(143);
                 }
                 self.requests.retain(|_, request| request.replica != *replica);
                 (rng.random_range(5..500), ActionResult::Stopped)
             }
             Task::Remove { replica, service, desired, erase } => {
                 self.containers.remove(replica);
-                self.made.remove(replica);
+                self.created_one_offs.remove(replica);
                 self.storage.detach(*replica, service, desired.as_deref(), *erase);
                 (rng.random_range(5..100), ActionResult::Removed)
             }
             Task::Apply { tables, generation, .. } => {
                 self.overlay.clone_from(&tables.overlay);
-                let finished = ActionResult::Applied { number: tables.number, generation: *generation };
-                (rng.random_range(0..10), finished)
+                let result = ActionResult::Applied { number: tables.number, generation: *generation };
+                (rng.random_range(0..10), result)
             }
             Task::Run { replica, .. } => {
                 let fails = self.containers.get(replica).is_none_or(|module| module.image.starts_with("fails"));
@@ -257,38 +270,39 @@ impl Runtime {
                 (rng.random_range(5..5_000), ActionResult::Ran(state))
             }
         };
-        Done { millis, finished, events }
+
+        Execution { millis, result, events }
     }
 
     /// Whether a container that has never run lacks a volume of its desired state.
     fn is_outdated(&self, replica: ReplicaId, desired: &DesiredReplica) -> bool {
-        let is_new = self.containers.get(&replica).is_some_and(|container| container.start == 0);
+        let is_new = self.containers.get(&replica).is_some_and(|container| container.start_count == 0);
         is_new && desired.duty != DesiredPhase::Once && !self.storage.has_mounts(replica, desired)
     }
 
-    fn has_ended(&self, replica: ReplicaId) -> bool {
-        self.containers.get(&replica).is_some_and(|container| container.start > 0 && container.running.is_none())
+    fn has_exited(&self, replica: ReplicaId) -> bool {
+        self.containers.get(&replica).is_some_and(|container| container.start_count > 0 && container.running.is_none())
     }
 
     /// Applies an event and returns the result as the runtime would report it.
-    pub fn happens(&mut self, event: Event, _now: Timestamp) -> Option<RuntimeEvent> {
+    pub fn handle_event(&mut self, event: Event, _now: Timestamp) -> Option<RuntimeEvent> {
         match event {
             Event::Exits { replica, start, code } => {
                 let container = self.containers.get_mut(&replica)?;
-                if container.start != start || container.running.is_none() {
+                if container.start_count != start || container.running.is_none() {
                     return None;
                 }
-                container.end(code);
+                container.exit(code);
                 self.requests.retain(|_, request| request.replica != replica);
                 let exited = Exited { code, out_of_memory: false, last_lines: vec!["bye".to_owned()] };
                 Some(RuntimeEvent::Exited { replica, exited })
             }
             Event::RequestEnds { request } => {
                 let request = self.requests.remove(&request)?;
-                let counters = Arc::make_mut(self.counted.entry(request.service).or_default());
+                let counters = Arc::make_mut(self.traffic.entry(request.service).or_default());
                 let counters = counters.revisions.entry(request.revision).or_default();
                 counters.requests += 1;
-                counters.statuses[if request.errs { 4 } else { 1 }] += 1;
+                counters.statuses[if request.fails { 4 } else { 1 }] += 1;
                 None
             }
         }
@@ -296,31 +310,37 @@ impl Runtime {
 
     /// The first unused address of the bridge. The gateway's address precedes those of the containers.
     fn free_host(&self) -> u8 {
-        let taken: BTreeSet<u8> = self.containers.values().filter_map(|container| container.host).collect();
-        (2..=u8::MAX).find(|host| !taken.contains(host)).expect("a node has fewer containers than addresses")
+        let used_hosts: BTreeSet<u8> = self.containers.values().filter_map(|container| container.host).collect();
+        (2..=u8::MAX).find(|host| !used_hosts.contains(host)).expect("a node has fewer containers than addresses")
     }
 
     /// The container that responds at this address.
-    pub fn at(&self, address: SocketAddr) -> Option<&Container> {
+    pub fn container_at(&self, address: SocketAddr) -> Option<&Container> {
         self.containers.values().find(|container| container.running.is_some() && container.address() == Some(address))
     }
 
-    pub fn begin_request(&mut self, service: ServiceName, replica: ReplicaId, revision: Revision, errs: bool) -> Event {
-        self.requests_begun += 1;
-        self.requests.insert(self.requests_begun, Request { service, replica, revision, errs });
-        Event::RequestEnds { request: self.requests_begun }
+    pub fn start_request(
+        &mut self,
+        service: ServiceName,
+        replica: ReplicaId,
+        revision: Revision,
+        fails: bool,
+    ) -> Event {
+        self.requests_started += 1;
+        self.requests.insert(self.requests_started, Request { service, replica, revision, fails });
+        Event::RequestEnds { request: self.requests_started }
     }
 
     /// Counts successful requests without simulating each of them.
     pub fn count_requests(&mut self, service: &ServiceName, revision: Revision, count: u64) {
-        let counters = Arc::make_mut(self.counted.entry(service.clone()).or_default());
+        let counters = Arc::make_mut(self.traffic.entry(service.clone()).or_default());
         let counters = counters.revisions.entry(revision).or_default();
         counters.requests += count;
         counters.statuses[1] += count;
     }
 
     /// Whether the replica is on this node and responds with errors.
-    pub fn errs(&self, replica: ReplicaId) -> bool {
+    pub fn fails_requests(&self, replica: ReplicaId) -> bool {
         self.containers.get(&replica).is_some_and(|container| container.image.starts_with("errs"))
     }
 
@@ -329,15 +349,17 @@ impl Runtime {
         for request in self.requests.values() {
             in_flight.entry(request.replica).or_default().requests += 1;
         }
+
         for (replica, connections) in &self.connections {
             let pooled = InFlight { requests: *connections, connections: *connections, ..InFlight::default() };
             in_flight.entry(*replica).or_default().add(pooled);
         }
+
         in_flight
     }
 
-    pub fn counted(&self) -> BTreeMap<ServiceName, Arc<ServiceTraffic>> {
-        self.counted.clone()
+    pub fn traffic(&self) -> BTreeMap<ServiceName, Arc<ServiceTraffic>> {
+        self.traffic.clone()
     }
 
     pub fn list(&self, _now: Timestamp) -> Vec<DiscoveredReplica> {
@@ -349,41 +371,46 @@ impl Runtime {
                 service: container.service.clone(),
                 revision: container.revision,
                 digest: Some(format!("sha256:{}", container.image)),
-                condition: match (container.running, container.start) {
+                condition: match (container.running, container.start_count) {
                     (Some(since), _) => Condition::Running { address: container.address(), since, has_check: false },
                     (None, 0) => Condition::Created,
-                    (None, _) => Condition::Exited(Exited { code: container.exit, ..Exited::default() }),
+                    (None, _) => Condition::Exited(Exited { code: container.last_exit_code, ..Exited::default() }),
                 },
             })
             .collect()
     }
 
     /// Simulates a power cut: all containers stop and keep their on-disk state.
-    pub fn power_cut(&mut self, _now: Timestamp) {
+    pub fn cut_power(&mut self, _now: Timestamp) {
         for container in self.containers.values_mut() {
-            container.end(255);
+            container.exit(255);
         }
-        self.proxy_lost();
+        self.reset_proxy();
     }
 
     /// The proxy's process is gone, and with it its connections and counters.
-    pub fn proxy_lost(&mut self) {
+    pub fn reset_proxy(&mut self) {
         self.requests.clear();
         self.connections.clear();
-        self.counted.clear();
+        self.traffic.clear();
         self.containers.retain(|_, container| !container.module);
     }
 
-    pub fn victim(&self, pick: u64) -> Option<(ReplicaId, Event)> {
-        let running: Vec<ReplicaId> =
-            self.containers.iter().filter(|(_, c)| c.running.is_some() && !c.module).map(|(id, _)| *id).collect();
+    /// Selects a running container by the random number `pick`, and returns the event that kills it.
+    pub fn pick_container_to_kill(&self, pick: u64) -> Option<(ReplicaId, Event)> {
+        let running: Vec<ReplicaId> = self
+            .containers
+            .iter()
+            .filter(|(_, container)| container.running.is_some() && !container.module)
+            .map(|(id, _)| *id)
+            .collect();
         let replica = *running.get(usize::try_from(pick % running.len().max(1) as u64).ok()?)?;
         Some((replica, self.kill(replica)?))
     }
 
     pub fn kill(&self, replica: ReplicaId) -> Option<Event> {
         let container = self.containers.get(&replica)?;
-        Some(Event::Exits { replica, start: container.start, code: 137 })
+        Some(Event::Exits { replica, start: container.start_count, code: 137 })
     }
 }
 
@@ -396,7 +423,7 @@ fn exit_code(workload: &Workload) -> i64 {
 }
 
 /// The replica that a task changes, if it changes one.
-fn touches(task: &Task) -> Option<(ReplicaId, Option<&DesiredReplica>)> {
+fn changed_replica(task: &Task) -> Option<(ReplicaId, Option<&DesiredReplica>)> {
     match task {
         Task::Fetch { replica, desired, .. }
         | Task::Create { replica, desired, .. }
@@ -423,18 +450,20 @@ impl Container {
         Some(SocketAddr::from(([first, second, third, host], self.port.unwrap_or(0))))
     }
 
-    fn end(&mut self, code: i64) {
-        (self.running, self.host, self.exit) = (None, None, code);
+    fn exit(&mut self, code: i64) {
+        self.running = None;
+        self.host = None;
+        self.last_exit_code = code;
     }
 
     pub fn is_ready(&self, now: Timestamp) -> bool {
         let Some(since) = self.running else { return false };
-        let up = now.since(since);
+        let uptime = now.since(since);
         match self.image.split(':').next().unwrap_or_default() {
             "deaf" | "crash" => false,
-            "fades" => up >= Duration::from_millis(100) && up < Duration::from_secs(30),
-            "slow" => up >= Duration::from_secs(5),
-            _ => up >= Duration::from_millis(100),
+            "fades" => uptime >= Duration::from_millis(100) && uptime < Duration::from_secs(30),
+            "slow" => uptime >= Duration::from_secs(5),
+            _ => uptime >= Duration::from_millis(100),
         }
     }
 }

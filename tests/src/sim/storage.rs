@@ -24,14 +24,14 @@ pub struct Storage {
     pub mounts: BTreeMap<ReplicaId, Location>,
     leftovers: Vec<Leftover>,
     anonymous_created: u64,
-    /// The volumes with rows that Orca has deleted since the invariant last looked.
+    /// The volumes with rows that Orca has deleted since the last check of the invariants.
     pub deleted: Vec<(Location, BTreeSet<u64>)>,
     /// Anonymous volumes are deleted with their containers.
     pub deletes_anonymous: bool,
 }
 
 impl Storage {
-    /// A container is created.
+    /// Mounts the data directory of a new container, and creates it if that is allowed.
     pub fn attach(&mut self, replica: ReplicaId, desired: &DesiredReplica) -> Result<(), Cause> {
         let Workload::Container(container) = &desired.workload else { return Ok(()) };
         let declared = container.volumes.first().map(|volume| &volume.source);
@@ -50,6 +50,7 @@ impl Storage {
             (None, None) => return Ok(()),
         };
         self.directories.entry(location.clone()).or_default();
+
         self.mounts.insert(replica, location);
         Ok(())
     }
@@ -59,22 +60,23 @@ impl Storage {
         container.mounts.get(DATA).is_none_or(|mount| self.mounts.get(&replica) == Some(&mount.location))
     }
 
-    /// A container that has never run is removed with its own anonymous volume.
+    /// Removes the mount of a container that has never run, and deletes its own anonymous volume.
     pub fn discard(&mut self, replica: ReplicaId) {
         if let Some(location) = self.mounts.remove(&replica).filter(|location| was_created_for(location, replica)) {
             self.delete(&location);
         }
     }
 
-    /// A container is removed.
+    /// Unmounts the data directory of a removed container. With `erase`, also deletes its volumes.
     pub fn detach(&mut self, replica: ReplicaId, service: &ServiceName, desired: Option<&DesiredReplica>, erase: bool) {
         let container = desired.and_then(|desired| match &desired.workload {
             Workload::Container(container) => Some(container),
             Workload::Module(_) => None,
         });
         if let Some(location) = self.mounts.remove(&replica).filter(is_anonymous) {
-            let is_recorded = container.is_some_and(|it| it.mounts.values().any(|mount| mount.location == location));
-            let is_ephemeral = container.is_some_and(|it| it.options.ephemeral_paths.contains(DATA));
+            let is_recorded =
+                container.is_some_and(|container| container.mounts.values().any(|mount| mount.location == location));
+            let is_ephemeral = container.is_some_and(|container| container.options.ephemeral_paths.contains(DATA));
             if erase || self.deletes_anonymous {
                 if was_created_for(&location, replica) {
                     self.delete(&location);
@@ -85,6 +87,7 @@ impl Storage {
                 self.leftovers.push(Leftover { replica, service: service.clone(), path: DATA.to_owned(), location });
             }
         }
+
         for volume in container.iter().filter(|_| erase).flat_map(|container| &container.volumes) {
             if let VolumeSource::Named(name) = &volume.source {
                 self.delete(&Location::named(&VolumeName::of(service, name)));
@@ -99,6 +102,7 @@ impl Storage {
             if is_deleted {
                 self.delete(&copy.location);
             }
+
             let presence = match self.directories.contains_key(&copy.location) {
                 true if is_deleted => Presence::Undeletable("it is in use".to_owned()),
                 true => Presence::Present,
@@ -106,6 +110,7 @@ impl Storage {
             };
             report.copies.push((copy.clone(), presence));
         }
+
         for (replica, location) in &self.mounts {
             let content = match location {
                 Location::Host(path) if is_socket(path) => Content::NotDirectory,
@@ -115,15 +120,18 @@ impl Storage {
             };
             report.paths.insert(*replica, [(DATA.to_owned(), DataPath { location: location.clone(), content })].into());
         }
+
         let is_recorded = |location: &Location| desired.copies.iter().any(|copy| copy.location == *location);
-        self.leftovers.retain(|it| !is_recorded(&it.location) && self.directories.contains_key(&it.location));
+        self.leftovers
+            .retain(|leftover| !is_recorded(&leftover.location) && self.directories.contains_key(&leftover.location));
         report.leftovers.clone_from(&self.leftovers);
+
         let unrecorded = self.directories.iter().filter(|(location, rows)| !rows.is_empty() && !is_recorded(location));
-        report.unrecorded = unrecorded.filter_map(|(location, _)| plain_name(location)).collect();
+        report.unrecorded = unrecorded.filter_map(|(location, _)| declared_name(location)).collect();
         report
     }
 
-    /// The engine refuses to delete a volume that a container has.
+    /// Deletes a volume unless a container mounts it, in which case the engine would refuse.
     fn delete(&mut self, location: &Location) {
         if self.mounts.values().all(|mounted| mounted != location) {
             let rows = self.directories.remove(location).filter(|rows| !rows.is_empty());
@@ -131,11 +139,12 @@ impl Storage {
         }
     }
 
-    /// A user deletes all volumes that no container has.
+    /// Deletes all volumes that no container mounts, as a user's `docker system prune --volumes` does.
     pub fn prune(&mut self) {
         let mounts = &self.mounts;
-        self.directories
-            .retain(|it, _| matches!(it, Location::Host(_)) || mounts.values().any(|mounted| mounted == it));
+        self.directories.retain(|location, _| {
+            matches!(location, Location::Host(_)) || mounts.values().any(|mounted| mounted == location)
+        });
     }
 
     /// The directory that a container writes to, if it has one.
@@ -156,7 +165,9 @@ impl Storage {
     /// The Docker volumes, named ones as `project/volume`.
     pub fn volume_names(&self) -> impl Iterator<Item = String> {
         self.directories.keys().filter_map(|location| match location {
-            Location::Docker(name) => Some(plain_name(location).map_or_else(|| name.clone(), |name| name.to_string())),
+            Location::Docker(name) => {
+                Some(declared_name(location).map_or_else(|| name.clone(), |name| name.to_string()))
+            }
             Location::Host(_) => None,
         })
     }
@@ -178,7 +189,8 @@ fn is_socket(path: &str) -> bool {
     path.rsplit('.').next() == Some("sock")
 }
 
-fn plain_name(location: &Location) -> Option<VolumeName> {
+/// The name in the service files of a volume that Docker calls `orca-PROJECT.VOLUME`.
+fn declared_name(location: &Location) -> Option<VolumeName> {
     let Location::Docker(name) = location else { return None };
     name.strip_prefix("orca-")?.replacen('.', "/", 1).parse().ok()
 }

@@ -1,4 +1,4 @@
-//! Simulated users who deploy, scale, restart, stop, roll back and remove at random times, two at a time.
+//! Simulated users who deploy, scale, restart, stop, roll back and remove services at random times.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -17,35 +17,38 @@ use rand::Rng;
 use super::{World, renames};
 
 /// Performs one action and returns the milliseconds until the next, or `None` once the faults are over.
-pub fn act(world: &mut World) -> Option<u64> {
+pub fn perform_random_action(world: &mut World) -> Option<u64> {
     if world.faults == super::Faults::default() {
         return None;
     }
+
     let services: Vec<ServiceName> = world.state.services.keys().cloned().collect();
-    let any = match services.len() {
+    let chosen_service = match services.len() {
         0 => None,
-        n => Some(services[world.rng.random_range(0..n)].clone()),
+        count => Some(services[world.rng.random_range(0..count)].clone()),
     };
-    if let Some(service) = any.as_ref().filter(|_| world.rng.random_bool(0.5)) {
+    if let Some(service) = chosen_service.as_ref().filter(|_| world.rng.random_bool(0.5)) {
         world.connect(service);
     }
+
     for service in services.iter().filter(|_| world.log.len().is_multiple_of(2)).collect::<Vec<_>>() {
         world.write_rows(service);
     }
-    let command = match (world.rng.random_range(0..15), any) {
+
+    let command = match (world.rng.random_range(0..15), chosen_service) {
         (13, Some(service)) => {
             let command = ["fail", "ok"][world.rng.random_range(0..2)].to_owned();
             let is_job = world.state.services[&service].spec().job.is_some();
             Command::RunOnce { service, command: if is_job { Vec::new() } else { vec![command] } }
         }
-        (14, _) => deploy_once(world),
+        (14, _) => deploy_job(world),
         (12, _) if world.nodes.len() > 1 => {
             let nodes: Vec<NodeId> = world.nodes.keys().copied().collect();
             let node = nodes[world.rng.random_range(0..nodes.len())];
             let duty = if world.rng.random_bool(0.5) { Availability::Drain } else { Availability::Serve };
             Command::SetNodeDuty { node, duty }
         }
-        (0..=4, _) | (_, None) => deploy(world),
+        (0..=4, _) | (_, None) => random_deploy(world),
         (5, Some(service)) => Command::Scale { service, replicas: world.rng.random_range(0..4) },
         (6, Some(service)) => Command::Restart { service, pull: world.rng.random_bool(0.3) },
         (7, Some(service)) => Command::Stop { service },
@@ -61,23 +64,25 @@ pub fn act(world: &mut World) -> Option<u64> {
             false => Command::Start { service },
         },
     };
-    world.attempt(command, true);
-    renames::act(world);
-    // Right after another command, so that moves coincide with rollouts and drains.
+    world.try_request(command, true);
+
+    renames::perform_random_action(world);
+    // A rebalance immediately follows another command, so that moves coincide with rollouts and drains.
     if world.state.version >= ClusterVersion::V2 && world.rng.random_bool(0.5) {
         world.command(world.rebalance());
     }
     Some(world.rng.random_range(200..15_000))
 }
 
-fn deploy(world: &mut World) -> Command {
+fn random_deploy(world: &mut World) -> Command {
     let mut text = String::new();
-    let always = ["web", "api", "db"][world.rng.random_range(0..3)];
-    let mut taken = Vec::new();
+    let required_name = ["web", "api", "db"][world.rng.random_range(0..3)];
+    let mut used_routes = Vec::new();
     for name in ["web", "api", "db"] {
-        if name != always && !world.rng.random_bool(0.5) {
+        if name != required_name && !world.rng.random_bool(0.5) {
             continue;
         }
+
         let behaviour = match world.rng.random_range(0..10) {
             0 => "crash",
             1 => "deaf",
@@ -86,25 +91,29 @@ fn deploy(world: &mut World) -> Command {
             5 => "fades",
             _ => "ok",
         };
-        let mut probes = "[service.env]\nKEY = \"${secrets.KEY}\"\n".to_owned();
+
+        let mut tables = "[service.env]\nKEY = \"${secrets.KEY}\"\n".to_owned();
         let version = world.rng.random_range(1..6);
-        // Rare, because a pull takes longer than the interval between user commands.
+        // Slow pulls are rare, because they take longer than the interval between user commands.
         let pull = match world.rng.random_range(0..40) {
             0 | 1 => "-large",
             2 => "-stalls",
             _ => "",
         };
-        let exclusive = name == "db";
-        // Without drawing a number, so that seeds keep their other choices.
+
+        let is_exclusive = name == "db";
+        // These choices draw no random number, so that seeds keep their other choices.
         let has_image_volume = name == "api" && !world.seed.is_multiple_of(3);
         let has_host_directory = name == "web" && world.seed % 4 == 1;
         let pull = if has_image_volume { format!("{pull}-volume") } else { pull.to_owned() };
+
         if has_host_directory {
-            probes.push_str("[[service.volume]]\nhost = \"/srv/web\"\npath = \"/data\"\n");
+            tables.push_str("[[service.volume]]\nhost = \"/srv/web\"\npath = \"/data\"\n");
         }
-        let replicas = if exclusive { 1 } else { world.rng.random_range(0..4) };
+
+        let replicas = if is_exclusive { 1 } else { world.rng.random_range(0..4) };
         // A canary needs requests to share.
-        let routes = routes(world, name, &mut taken);
+        let routes = random_routes(world, name, &mut used_routes);
         let strategies = if routes.is_empty() { 4 } else { 5 };
         let strategy =
             ["rolling", "rolling", "recreate", "blue-green", "canary"][world.rng.random_range(0..strategies)];
@@ -112,20 +121,24 @@ fn deploy(world: &mut World) -> Command {
             text,
             "[[service]]\nname = \"{name}\"\nimage = \"{behaviour}:{version}{pull}\"\nport = 80\nreplicas = {replicas}\n"
         );
+
         text.push_str(&routes);
         if name == "api" && text.contains("name = \"web\"") && world.rng.random_bool(0.3) {
             text.push_str("depends_on = [\"web\"]\n");
         }
+
         let _ = write!(text, "[service.deploy]\nready_timeout_secs = 20\ndrain_timeout_secs = 5\n");
         if world.rng.random_bool(0.2) {
             let command = if world.rng.random_bool(0.3) { "fail" } else { "ok" };
-            let _ = write!(probes, "[service.release]\ncommand = [\"{command}\"]\n");
+            let _ = write!(tables, "[service.release]\ncommand = [\"{command}\"]\n");
         }
+
         if world.rng.random_bool(0.3) {
             let path = ["/ready", "/healthz", "/broken"][world.rng.random_range(0..3)];
-            let _ = write!(probes, "[service.readiness]\npath = \"{path}\"\n");
+            let _ = write!(tables, "[service.readiness]\npath = \"{path}\"\n");
         }
-        if exclusive {
+
+        if is_exclusive {
             let _ = write!(text, "[[service.volume]]\nname = \"{}\"\npath = \"/data\"\n", renames::volume_name(world));
         } else {
             let _ = writeln!(text, "strategy = \"{strategy}\"");
@@ -136,29 +149,34 @@ fn deploy(world: &mut World) -> Command {
                 text.push_str("max_unavailable = 1\nmax_surge = 0\n");
             }
         }
-        text.push_str(&probes);
+
+        text.push_str(&tables);
     }
+
     put(project(&text), world.rng.random_bool(0.1), world.rng.random_bool(0.3))
 }
 
 /// All services share a few hosts and paths, so that they take over and shadow each other's routes. The routes of one
 /// file are distinct.
-fn routes(world: &mut World, name: &str, taken: &mut Vec<(&'static str, &'static str)>) -> String {
+fn random_routes(world: &mut World, name: &str, used_routes: &mut Vec<(&'static str, &'static str)>) -> String {
     let host = ["", "domain = \"a.example.com\"\n", "domain = \"b.example.com\"\n", "domain = \"*.example.com\"\n"]
         [world.rng.random_range(0..4)];
     let mut paths: Vec<&str> = ["/*", "/x/*", "/y/*"].into_iter().filter(|_| world.rng.random_bool(0.4)).collect();
-    paths.retain(|path| !taken.contains(&(host, path)));
+    paths.retain(|path| !used_routes.contains(&(host, path)));
+
     // A database seldom has a route.
     if paths.is_empty() || name == "db" && world.rng.random_bool(0.7) {
         return String::new();
     }
-    taken.extend(paths.iter().map(|path| (host, *path)));
+
+    used_routes.extend(paths.iter().map(|path| (host, *path)));
     format!("{host}routes = {paths:?}\n")
 }
 
-/// A job, which may fail, be tried again, and have a volume.
-fn deploy_once(world: &mut World) -> Command {
-    let (retries, fails) = (world.rng.random_range(0..3), world.rng.random_bool(0.4));
+/// A command that deploys a job, which may fail, be retried and have a volume.
+fn deploy_job(world: &mut World) -> Command {
+    let retries = world.rng.random_range(0..3);
+    let fails = world.rng.random_bool(0.4);
     let command = if fails { "fail" } else { "ok" };
     let schedule = if world.rng.random_bool(0.3) { "schedule = \"* * * * *\"\n" } else { "" };
     let volume = ["", "[[job.volume]]\nname = \"once\"\npath = \"/data\"\n"][world.rng.random_range(0..2)];
@@ -168,13 +186,14 @@ fn deploy_once(world: &mut World) -> Command {
         "[[job]]\nname = \"once\"\nimage = \"ok:{version}\"\ncommand = [\"{command}\"]\nretries = {retries}\n\
          timeout_secs = {timeout}\n{schedule}{volume}"
     );
+
     put(project(&text), false, world.rng.random_bool(0.3))
 }
 
-/// A module that runs every minute.
-pub fn deploy_job(more: &str) -> Command {
+/// A command that deploys a module that runs every minute.
+pub fn deploy_scheduled_module(extra_toml: &str) -> Command {
     let job = "[[service]]\nname = \"job\"\nmodule = \"./job.wasm\"\ntriggers = [\"cron:* * * * *\"]";
-    put(project(&format!("{job}\n{more}\n")), false, false)
+    put(project(&format!("{job}\n{extra_toml}\n")), false, false)
 }
 
 /// `orca rollback` without `--to`, as the control plane proposes it.
@@ -219,9 +238,11 @@ pub fn project(text: &str) -> Project {
             module.digest = Some(format!("{content:064x}"));
         }
     }
+
     project
 }
 
+/// A command that deploys a project, like `orca deploy` with `--prune` and `--replace` if they are set.
 pub fn put(project: Project, prune: bool, replace: bool) -> Command {
     Command::PutServices(PutServices {
         project: project.name,

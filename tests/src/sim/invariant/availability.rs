@@ -1,3 +1,5 @@
+//! A rollout keeps the required number of replicas ready.
+
 use orca_cluster::apply::Apply as _;
 use orca_model::command::step::Step;
 use orca_model::command::{Command, Entry};
@@ -18,18 +20,23 @@ pub fn check(world: &World, command: &Command) {
     if drains.is_empty() {
         return;
     }
-    let (before, after) = (&*world.state, adopted(world, command));
+
+    let before = &*world.state;
+    let after = state_after(world, command);
     for step in drains {
         let Step::Drain { replica } = step else { continue };
         let Some(placement) = before.placements.get(replica) else { continue };
         let name = &placement.service;
         let Some(deployed) = after.services.get(name) else { continue };
+
         let spec = deployed.spec();
         // The `gpus` workload checks how many replicas are missing in this case.
-        let yields_gpus = before.placements_of(name).any(|(first, one)| {
-            before.placements_of(name).any(|(second, other)| first != second && one.shares_gpu_with(other))
+        let yields_gpus = before.placements_of(name).any(|(id_a, placement_a)| {
+            before
+                .placements_of(name)
+                .any(|(id_b, placement_b)| id_a != id_b && placement_a.shares_gpu_with(placement_b))
         });
-        let promised = !spec.is_exclusive()
+        let is_guaranteed = !spec.is_exclusive()
             && !yields_gpus
             && !after.has_exclusive_data(name)
             && spec.exclusive_host_paths().next().is_none()
@@ -37,23 +44,25 @@ pub fn check(world: &World, command: &Command) {
             && !deployed.stopped
             && spec.deploy.strategy != Strategy::Recreate
             && deployed.rollout.is_some();
-        let (was, is) = (ready(world, before, name), ready(world, &after, name));
-        let least = deployed.wanted().saturating_sub(spec.deploy.max_unavailable);
-        if promised && is < was && is < least {
-            world.broken(&format!("draining {replica} leaves {name} with {is} ready of {least} promised"));
+
+        let ready_before = ready_count(world, before, name);
+        let ready_after = ready_count(world, &after, name);
+        let ready_min = deployed.wanted().saturating_sub(spec.deploy.max_unavailable);
+        if is_guaranteed && ready_after < ready_before && ready_after < ready_min {
+            world.fail(&format!("draining {replica} leaves {name} with {ready_after} ready of {ready_min} promised"));
         }
     }
 }
 
-fn adopted(world: &World, command: &Command) -> State {
+fn state_after(world: &World, command: &Command) -> State {
     let entry = Entry { at: world.now, actor: Actor::Orca, source: None, command: command.clone() };
     let mut after = State::clone(&world.state);
     after.apply(world.log.len() as u64 + 1, entry);
     after
 }
 
-/// Serving replicas that the leader considers ready, on reachable nodes.
-pub fn ready(world: &World, state: &State, name: &ServiceName) -> u32 {
+/// The number of serving replicas that the leader considers ready, on reachable nodes.
+pub fn ready_count(world: &World, state: &State, name: &ServiceName) -> u32 {
     let Some(leader) = &world.leader else { return 0 };
     let count = state
         .placements_of(name)
@@ -63,5 +72,6 @@ pub fn ready(world: &World, state: &State, name: &ServiceName) -> u32 {
                 && leader.inventory().replica(placement.node, *id).is_some_and(|report| report.phase == Phase::Ready)
         })
         .count();
+
     u32::try_from(count).unwrap_or(u32::MAX)
 }

@@ -22,48 +22,49 @@ use crate::sim::World;
 use crate::sim::storage::is_anonymous;
 
 #[derive(Debug, Default)]
-pub struct Ledger {
-    /// Also in a cluster without volume records, which does not keep these invariants.
+pub struct Tracker {
+    /// Enables the checks even in a cluster without volume records, which does not guarantee these invariants.
     pub is_enforced: bool,
     rows_written: u64,
+    /// The service that wrote each row.
     writers: BTreeMap<u64, ServiceName>,
     /// The volume of each row, which keeps its identity when it or its service is renamed.
     volumes: BTreeMap<u64, VolumeId>,
     /// The services of each deploy.
     declared: BTreeSet<BTreeSet<ServiceName>>,
     /// The rows that the next replica of each service must see.
-    promised: BTreeMap<ServiceName, BTreeSet<u64>>,
+    expected: BTreeMap<ServiceName, BTreeSet<u64>>,
     /// Rows that a user has allowed to be deleted.
     disposable: BTreeSet<u64>,
     /// The announced expiry of each retained copy.
     expiries: BTreeMap<(NodeId, Location), Timestamp>,
 }
 
-impl Ledger {
-    pub fn are_declared_together(&self, one: &ServiceName, other: &ServiceName) -> bool {
-        one != other && self.declared.iter().any(|services| services.contains(one) && services.contains(other))
+impl Tracker {
+    pub fn are_declared_together(&self, first: &ServiceName, second: &ServiceName) -> bool {
+        first != second && self.declared.iter().any(|services| services.contains(first) && services.contains(second))
     }
 
-    /// A user has accepted that this service starts without its rows.
+    /// Records that a user has accepted that this service starts without its rows.
     pub fn release(&mut self, service: &ServiceName) {
-        self.promised.remove(service);
+        self.expected.remove(service);
     }
 
-    /// The rows that were promised to this service, or to another one on the same volume.
-    fn promised_rows(&self, service: &ServiceName, volume: Option<VolumeId>) -> BTreeSet<u64> {
-        let own = self.promised.get(service).into_iter().flatten();
-        let inherited = self.promised.values().flatten().filter(|row| self.is_in(**row, volume));
+    /// The rows that this service, or another one on the same volume, must see.
+    fn expected_rows(&self, service: &ServiceName, volume: Option<VolumeId>) -> BTreeSet<u64> {
+        let own = self.expected.get(service).into_iter().flatten();
+        let inherited = self.expected.values().flatten().filter(|row| self.is_in_volume(**row, volume));
         own.chain(inherited).copied().collect()
     }
 
-    fn is_in(&self, row: u64, volume: Option<VolumeId>) -> bool {
+    fn is_in_volume(&self, row: u64, volume: Option<VolumeId>) -> bool {
         volume.is_some() && self.volumes.get(&row).copied() == volume
     }
 
     /// Allows the deletion of all rows in a volume, whichever service wrote them.
-    fn dispose(&mut self, volume: VolumeId) {
+    fn allow_deletion(&mut self, volume: VolumeId) {
         self.disposable.extend(self.volumes.iter().filter(|(_, id)| **id == volume).map(|(row, _)| *row));
-        for rows in self.promised.values_mut() {
+        for rows in self.expected.values_mut() {
             rows.retain(|row| self.volumes.get(row) != Some(&volume));
         }
     }
@@ -79,35 +80,44 @@ pub fn write(world: &mut World, service: &ServiceName) {
     let Some(deployed) = world.state.services.get(service) else { return };
     let spec = deployed.spec();
     let is_alone = world.state.placements_of(service).count() == 1 && deployed.rollout.is_none();
-    let checkpoint = &mut world.invariants.data;
+    let tracker = &mut world.invariants.data;
     for (id, node) in &mut world.nodes {
-        let running = node.runtime.containers.iter().filter(|(_, it)| it.service == *service && it.running.is_some());
+        let running = node
+            .runtime
+            .containers
+            .iter()
+            .filter(|(_, container)| container.service == *service && container.running.is_some());
+
         for (replica, container) in running {
-            checkpoint.rows_written += 1;
-            let row = checkpoint.rows_written;
+            tracker.rows_written += 1;
+            let row = tracker.rows_written;
             if !node.runtime.storage.write(*replica, row) {
                 continue;
             }
-            checkpoint.writers.insert(row, service.clone());
-            checkpoint.volumes.extend(named_volume(&world.state, service).map(|volume| (row, volume)));
+
+            tracker.writers.insert(row, service.clone());
+            tracker.volumes.extend(named_volume(&world.state, service).map(|volume| (row, volume)));
             if !spec.container.ephemeral_paths.is_empty() || deployed.removal.is_some_and(|removal| removal.volumes) {
-                checkpoint.disposable.insert(row);
+                tracker.disposable.insert(row);
             }
-            // Until its node has reported data, a service may be given up with that node or be replaced start-first.
+
+            // Until its node has reported data, a service may be abandoned with that node or be replaced start-first.
             // Such rows are retained, which (20) checks.
-            let is_known = world.state.is_pinned(service)
+            let is_data_known = world.state.is_pinned(service)
                 || world.faults == crate::sim::Faults::default()
-                    && world.state.nodes.get(id).is_some_and(|it| !it.dead);
-            let is_placed = world.state.placements.get(replica).is_some_and(|it| it.state == PlacementState::Serve);
-            if is_alone && is_known && is_placed && container.once.is_none() && is_single_writer(spec) {
-                checkpoint.promised.entry(service.clone()).or_default().insert(row);
+                    && world.state.nodes.get(id).is_some_and(|node| !node.dead);
+            let is_placed =
+                world.state.placements.get(replica).is_some_and(|placement| placement.state == PlacementState::Serve);
+
+            if is_alone && is_data_known && is_placed && container.once.is_none() && is_single_writer(spec) {
+                tracker.expected.entry(service.clone()).or_default().insert(row);
             }
         }
     }
 
     let erased = world.state.services.iter().filter(|(_, other)| other.removal.is_some_and(|removal| removal.volumes));
     for volume in erased.filter_map(|(name, _)| named_volume(&world.state, name)) {
-        checkpoint.dispose(volume);
+        tracker.allow_deletion(volume);
     }
 }
 
@@ -115,60 +125,78 @@ fn is_single_writer(spec: &Service) -> bool {
     spec.replicas <= 1 && spec.container.shared_paths.is_empty() && spec.container.ephemeral_paths.is_empty()
 }
 
-/// Notes the permissions that a user's command gives.
-pub fn note_command(world: &mut World, command: &Command) {
-    let is_erased = |service: &ServiceName| match command {
-        Command::Remove { service: removed, volumes } => *volumes && removed == service,
-        _ => false,
-    };
-    let gives_up = |service: &ServiceName| match command {
-        Command::Scale { service: scaled, replicas } => scaled == service && *replicas > 1,
-        Command::PutServices(put) => put.services.get(&service.service).is_some_and(|spec| !is_single_writer(spec)),
-        Command::Rollback { service: own, .. } => {
-            let revisions = world.state.services.get(own).into_iter().flat_map(|deployed| deployed.revisions.values());
-            own == service && revisions.into_iter().any(|record| !is_single_writer(&record.spec))
-        }
-        _ => false,
-    };
-    let checkpoint = &mut world.invariants.data;
+/// Records which data loss a user's command permits.
+pub fn record_command(world: &mut World, command: &Command) {
+    let tracker = &mut world.invariants.data;
     if let Command::PutServices(put) = command {
         let services = put.services.keys().map(|label| ServiceName::new(put.project.clone(), label.clone()));
-        checkpoint.declared.insert(services.collect());
+        tracker.declared.insert(services.collect());
     }
+
     if let Command::Remove { service, volumes: true } = command
         && let Some(volume) = named_volume(&world.state, service)
     {
-        checkpoint.dispose(volume);
+        tracker.allow_deletion(volume);
     }
-    checkpoint.promised.retain(|service, _| !is_erased(service) && !gives_up(service));
-    checkpoint
+
+    tracker.expected.retain(|service, _| {
+        !erases_volumes(command, service) && !waives_data_guarantee(&world.state, command, service)
+    });
+    tracker
         .disposable
-        .extend(checkpoint.writers.iter().filter(|(_, service)| is_erased(service)).map(|(row, _)| *row));
+        .extend(tracker.writers.iter().filter(|(_, service)| erases_volumes(command, service)).map(|(row, _)| *row));
+}
+
+/// Whether the command may give the service several writers or ephemeral data, for which (18) does not hold.
+fn waives_data_guarantee(state: &State, command: &Command, service: &ServiceName) -> bool {
+    match command {
+        Command::Scale { service: scaled, replicas } => scaled == service && *replicas > 1,
+        Command::PutServices(put) => put.services.get(&service.service).is_some_and(|spec| !is_single_writer(spec)),
+        Command::Rollback { service: target, .. } => {
+            let revisions = state.services.get(target).into_iter().flat_map(|deployed| deployed.revisions.values());
+            target == service && revisions.into_iter().any(|record| !is_single_writer(&record.spec))
+        }
+        _ => false,
+    }
+}
+
+fn erases_volumes(command: &Command, service: &ServiceName) -> bool {
+    match command {
+        Command::Remove { service: removed, volumes } => *volumes && removed == service,
+        _ => false,
+    }
 }
 
 fn is_enforced(world: &World) -> bool {
     world.invariants.data.is_enforced || world.state.has_volume_records()
 }
 
-/// After a node has carried out a task.
+/// Checks all three invariants after a node has executed a task.
 pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
     check_deletions(world, node);
     let Task::Start { replica, .. } = task else { return };
     check_other_services(world, node, *replica);
+
     let runtime = &world.nodes[&node].runtime;
-    let Some(container) = runtime.containers.get(replica).filter(|it| it.running.is_some() && it.once.is_none()) else {
+    let Some(container) =
+        runtime.containers.get(replica).filter(|container| container.running.is_some() && container.once.is_none())
+    else {
         return;
     };
+
     let service = &container.service;
-    let is_placed = world.state.placements.get(replica).is_some_and(|it| it.state == PlacementState::Serve);
+    let is_placed =
+        world.state.placements.get(replica).is_some_and(|placement| placement.state == PlacementState::Serve);
     if !is_enforced(world) || !is_placed {
         return;
     }
+
     let rows = runtime.storage.rows(*replica);
-    let promised = world.invariants.data.promised_rows(service, named_volume(&world.state, service));
-    if let Some(lost) = promised.difference(&rows).next() {
-        world.broken(&format!("{replica} of {service} starts without row {lost}"));
+    let expected = world.invariants.data.expected_rows(service, named_volume(&world.state, service));
+    if let Some(lost) = expected.difference(&rows).next() {
+        world.fail(&format!("{replica} of {service} starts without row {lost}"));
     }
+
     let deployed = &world.state.services[service];
     let directory = runtime.storage.directory(*replica);
     // A node may act on a desired state from before the service was scaled down.
@@ -182,12 +210,16 @@ pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
             && other.running.is_some()
             && runtime.storage.directory(**id) == directory
     });
-    if let (Some((other, _)), Some(directory), true) = (other, directory, was_single) {
-        world.broken(&format!("{replica} and {other} both write to the {directory}"));
+
+    if was_single
+        && let Some((other, _)) = other
+        && let Some(directory) = directory
+    {
+        world.fail(&format!("{replica} and {other} both write to the {directory}"));
     }
 }
 
-/// (19) between services, for any kind of container that has just started.
+/// Checks (19) between different services, for any kind of container that has just started.
 fn check_other_services(world: &World, node: NodeId, replica: ReplicaId) {
     let runtime = &world.nodes[&node].runtime;
     let Some(started) = runtime.containers.get(&replica).filter(|container| container.running.is_some()) else {
@@ -201,31 +233,36 @@ fn check_other_services(world: &World, node: NodeId, replica: ReplicaId) {
             && runtime.storage.directory(*id) == Some(directory)
             && !world.invariants.data.are_declared_together(&started.service, &other.service)
         {
-            world.broken(&format!("{replica} and {id} of {} both write to the {directory}", other.service));
+            world.fail(&format!("{replica} and {id} of {} both write to the {directory}", other.service));
         }
     }
 }
 
+/// Checks (20) for the volumes that a node has deleted since the last call.
 pub fn check_deletions(world: &mut World, node: NodeId) {
     for copy in world.state.volumes.values().flat_map(|record| &record.retained) {
         let key = (copy.node, copy.location.clone());
         if let Some(expires) = copy.expires.filter(|_| !world.invariants.data.expiries.contains_key(&key)) {
-            let names_it =
-                |text: &str| text.contains(&expires.to_minute()) && text.contains(&copy.location.to_string());
-            if world.state.events.iter().any(|event| event.kind == EventKind::VolumeRetained && names_it(&event.text)) {
+            let is_announced = world.state.events.iter().any(|event| {
+                event.kind == EventKind::VolumeRetained
+                    && event.text.contains(&expires.to_minute())
+                    && event.text.contains(&copy.location.to_string())
+            });
+            if is_announced {
                 world.invariants.data.expiries.insert(key, expires);
             }
         }
     }
-    let Some(deleted) = world.nodes.get_mut(&node).map(|it| std::mem::take(&mut it.runtime.storage.deleted)) else {
+
+    let Some(deleted) = world.nodes.get_mut(&node).map(|node| std::mem::take(&mut node.runtime.storage.deleted)) else {
         return;
     };
     for (location, rows) in deleted.into_iter().filter(|_| is_enforced(world)) {
-        let checkpoint = &world.invariants.data;
+        let tracker = &world.invariants.data;
         let has_expired = is_anonymous(&location)
-            && checkpoint.expiries.get(&(node, location.clone())).is_some_and(|expires| world.wall() >= *expires);
-        if let Some(row) = rows.difference(&checkpoint.disposable).next().filter(|_| !has_expired) {
-            world.broken(&format!("row {row} is deleted with the {location}, which nobody asked for"));
+            && tracker.expiries.get(&(node, location.clone())).is_some_and(|expires| world.wall_clock() >= *expires);
+        if let Some(row) = rows.difference(&tracker.disposable).next().filter(|_| !has_expired) {
+            world.fail(&format!("row {row} is deleted with the {location}, which nobody asked for"));
         }
     }
 }

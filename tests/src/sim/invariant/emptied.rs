@@ -1,3 +1,5 @@
+//! A drained node is emptied without loss of replicas.
+
 use std::time::Duration;
 
 use orca_model::command::Command;
@@ -13,35 +15,44 @@ const SETTLE_MAX: Duration = Duration::from_secs(600);
 /// volumes there. Nothing moves when the node becomes active again.
 pub fn check(world: &mut World) {
     let Some(node) = world.nodes.keys().next_back().copied().filter(|_| world.nodes.len() > 1) else { return };
-    duty(world, node, Availability::Drain);
+    set_availability(world, node, Availability::Drain);
     world.check_settled();
+
     let state = &world.state;
-    let kept: Vec<_> = state.kept_on(node).collect();
-    // A dependency may be gone, so that no replacement can start. The leader then reports that.
-    let waits = |service: &ServiceName| world.leader.as_ref().is_some_and(|it| it.waiting().contains_key(service));
-    let left = state.placements.iter().find(|(_, placement)| {
-        let is_proven = state.services[&placement.service].settled.is_some();
-        placement.node == node && is_proven && !kept.contains(&&placement.service) && !waits(&placement.service)
+    let pinned_services: Vec<_> = state.kept_on(node).collect();
+
+    let remaining = state.placements.iter().find(|(_, placement)| {
+        let has_settled = state.services[&placement.service].settled.is_some();
+        placement.node == node
+            && has_settled
+            && !pinned_services.contains(&&placement.service)
+            && !is_waiting(world, &placement.service)
     });
-    if let Some((replica, _)) = left {
-        world.broken(&format!("{replica} is still on {node}, which is drained:\n{}", world.describe()));
+    if let Some((replica, _)) = remaining {
+        world.fail(&format!("{replica} is still on {node}, which is drained:\n{}", world.describe()));
     }
-    let before = staying(world);
-    duty(world, node, Availability::Serve);
-    if staying(world) != before {
-        world.broken(&format!("a node that takes replicas again makes others move:\n{}", world.describe()));
+
+    let before = serving_replicas(world);
+    set_availability(world, node, Availability::Serve);
+    if serving_replicas(world) != before {
+        world.fail(&format!("a node that takes replicas again makes others move:\n{}", world.describe()));
     }
 }
 
+/// Whether the leader reports that no replacement can start, for example because a dependency was removed.
+fn is_waiting(world: &World, service: &ServiceName) -> bool {
+    world.leader.as_ref().is_some_and(|leader| leader.waiting().contains_key(service))
+}
+
 /// The serving replicas and their nodes. One-off runs are excluded, because they follow their schedule.
-fn staying(world: &World) -> Vec<(ReplicaId, NodeId)> {
+fn serving_replicas(world: &World) -> Vec<(ReplicaId, NodeId)> {
     let serving = world.state.placements.iter().filter(|(_, placement)| placement.state == PlacementState::Serve);
     serving.map(|(id, placement)| (*id, placement.node)).collect()
 }
 
-fn duty(world: &mut World, node: NodeId, duty: Availability) {
-    world.command(Command::SetNodeDuty { node, duty });
+fn set_availability(world: &mut World, node: NodeId, availability: Availability) {
+    world.command(Command::SetNodeDuty { node, duty: availability });
     if !world.settle(SETTLE_MAX) {
-        world.broken(&format!("it does not settle after {node} is to {duty:?}:\n{}", world.describe()));
+        world.fail(&format!("it does not settle after {node} is to {availability:?}:\n{}", world.describe()));
     }
 }

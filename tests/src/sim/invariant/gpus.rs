@@ -1,3 +1,5 @@
+//! A GPU is assigned to one container at a time.
+
 use std::collections::BTreeMap;
 
 use crate::sim::World;
@@ -5,14 +7,15 @@ use crate::sim::World;
 /// (29) Two running containers of one node never have the same GPU, and a container has only GPUs of its node.
 pub fn check(world: &World) {
     for (id, node) in &world.nodes {
-        let mut holders = BTreeMap::new();
-        for (replica, container) in node.runtime.containers.iter().filter(|(_, it)| it.running.is_some()) {
+        let mut replica_by_gpu = BTreeMap::new();
+        for (replica, container) in node.runtime.containers.iter().filter(|(_, container)| container.running.is_some())
+        {
             for gpu in &container.gpus {
-                if node.gpus.iter().all(|own| own.id != *gpu) {
-                    world.broken(&format!("{replica} has GPU {gpu}, which is not on {id}"));
+                if node.gpus.iter().all(|installed| installed.id != *gpu) {
+                    world.fail(&format!("{replica} has GPU {gpu}, which is not on {id}"));
                 }
-                if let Some(other) = holders.insert(gpu, replica) {
-                    world.broken(&format!("{replica} and {other} on {id} both have GPU {gpu}"));
+                if let Some(other) = replica_by_gpu.insert(gpu, replica) {
+                    world.fail(&format!("{replica} and {other} on {id} both have GPU {gpu}"));
                 }
             }
         }

@@ -1,18 +1,22 @@
+//! A node that only the leader cannot reach keeps serving its peers.
+
 use orca_model::id::{NodeId, ServiceName};
 
 use crate::sim::World;
 
 /// (27) While only the leader is cut off from a node, the peers that reach the node keep it in their mesh and keep a route
 /// to each service.
-pub fn check(world: &World, peers: &[NodeId], cut: NodeId, services: &[&ServiceName]) {
+pub fn check(world: &World, peers: &[NodeId], cut_node: NodeId, services: &[&ServiceName]) {
     for peer in peers {
         let tables = &world.nodes[peer].tables;
-        if !tables.neighbours.contains_key(&cut) {
-            world.broken(&format!("{peer} reaches {cut}, which is missing from its mesh"));
+        if !tables.neighbours.contains_key(&cut_node) {
+            world.fail(&format!("{peer} reaches {cut_node}, which is missing from its mesh"));
         }
+
         for service in services {
             if tables.services.get(*service).is_none_or(|upstream| upstream.backends.is_empty()) {
-                world.broken(&format!("{peer} reaches {cut} and has no replica of {service}:\n{}", world.describe()));
+                world
+                    .fail(&format!("{peer} reaches {cut_node} and has no replica of {service}:\n{}", world.describe()));
             }
         }
     }

@@ -1,3 +1,5 @@
+//! One-off runs start once and do not overlap.
+
 use std::collections::BTreeMap;
 
 use orca_model::id::ReplicaId;
@@ -11,17 +13,21 @@ pub fn check(world: &World) {
     let mut running: BTreeMap<_, ReplicaId> = BTreeMap::new();
     for (id, node) in &world.nodes {
         for (replica, container) in node.runtime.containers.iter().filter(|(_, container)| container.once.is_some()) {
-            if container.start > 1 {
-                world.broken(&format!("{replica} on {id} was to run once, and was started {} times", container.start));
+            if container.start_count > 1 {
+                world.fail(&format!(
+                    "{replica} on {id} was to run once, and was started {} times",
+                    container.start_count
+                ));
             }
+
             let deployed = world.state.services.get(&container.service);
             let purpose = deployed.and_then(|deployed| deployed.attempts.of(*replica)).map(|attempt| &attempt.purpose);
-            let is_single = matches!(purpose, Some(AttemptPurpose::Release | AttemptPurpose::Job { .. }));
+            let is_exclusive = matches!(purpose, Some(AttemptPurpose::Release | AttemptPurpose::Job { .. }));
             if container.running.is_some()
-                && is_single
+                && is_exclusive
                 && let Some(other) = running.insert(&container.service, *replica)
             {
-                world.broken(&format!("{replica} and {other} of {} run at the same time", container.service));
+                world.fail(&format!("{replica} and {other} of {} run at the same time", container.service));
             }
         }
     }

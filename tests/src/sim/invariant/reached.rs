@@ -1,3 +1,5 @@
+//! Requests reach only replicas of the requested service.
+
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::route::{Backend, Reach};
 
@@ -7,17 +9,18 @@ use crate::sim::World;
 /// for other containers. Returns whether it reaches any replica; if not, the proxy tries another.
 pub fn check(world: &World, from: NodeId, service: &ServiceName, backend: &Backend) -> bool {
     let replica = backend.replica;
-    let on = |node: NodeId| world.nodes.get(&node).map(|node| &node.runtime);
+    let runtime_of = |node: NodeId| world.nodes.get(&node).map(|node| &node.runtime);
     let reached = match backend.reach {
-        Reach::Here(address) => on(from).and_then(|runtime| runtime.at(address)),
-        Reach::Module => on(from).and_then(|runtime| runtime.containers.get(&replica)),
-        Reach::Via(node) if node == from => world.broken(&format!("{from} is told to ask itself for {replica}")),
+        Reach::Here(address) => runtime_of(from).and_then(|runtime| runtime.container_at(address)),
+        Reach::Module => runtime_of(from).and_then(|runtime| runtime.containers.get(&replica)),
+        Reach::Via(node) if node == from => world.fail(&format!("{from} is told to ask itself for {replica}")),
         // The target node looks up the replica by its id.
-        Reach::Via(node) => on(node).and_then(|runtime| runtime.containers.get(&replica)),
+        Reach::Via(node) => runtime_of(node).and_then(|runtime| runtime.containers.get(&replica)),
     };
     let Some(container) = reached.filter(|container| container.running.is_some()) else { return false };
     if container.service != *service {
-        world.broken(&format!("a request of {service} for {replica} on {from} reaches {}", container.service));
+        world.fail(&format!("a request of {service} for {replica} on {from} reaches {}", container.service));
     }
+
     true
 }

@@ -1,3 +1,5 @@
+//! Each revision receives request paths in the form that it expects.
+
 use crate::sim::World;
 
 /// (26) The newest tables strip the prefix that each replica's own revision expects. The `rollouts` workload changes
@@ -10,10 +12,10 @@ pub fn check(world: &World) {
             let Some(record) = deployed.revisions.get(&backend.revision) else { continue };
             let rewrite = upstream.rewrites.get(&backend.revision);
             let stripped = rewrite.map_or(&upstream.edge.strip_prefix, |rewrite| &rewrite.strip_prefix);
-            let (replica, expected) = (backend.replica, &record.spec.edge.strip_prefix);
+            let replica = backend.replica;
+            let expected = &record.spec.edge.strip_prefix;
             if stripped != expected {
-                world
-                    .broken(&format!("{replica} of {name} expects the prefix {expected:?} stripped, not {stripped:?}"));
+                world.fail(&format!("{replica} of {name} expects the prefix {expected:?} stripped, not {stripped:?}"));
             }
         }
     }

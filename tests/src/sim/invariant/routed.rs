@@ -1,3 +1,5 @@
+//! Addresses of the overlay network are allocated and routed consistently.
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -11,24 +13,27 @@ use crate::sim::World;
 pub fn check(world: &World) {
     let OverlayState { blocks, projects, .. } = &world.state.overlay;
     if blocks.values().collect::<BTreeSet<_>>().len() < blocks.len() {
-        world.broken(&format!("two nodes have the same block: {blocks:?}"));
+        world.fail(&format!("two nodes have the same block: {blocks:?}"));
     }
     if projects.values().filter(|index| **index > 0).collect::<BTreeSet<_>>().len() < projects.len() {
-        world.broken(&format!("project indexes are zero or not unique: {projects:?}"));
+        world.fail(&format!("project indexes are zero or not unique: {projects:?}"));
     }
+
     // Decisions based on an older state are corrected when the leader receives the newer one.
     let leader = world.leader.as_ref().filter(|leader| leader.state().generation == world.state.generation);
     for (node, desired) in leader.into_iter().flat_map(|leader| leader.desired_states()) {
         for backend in desired.tables.services.values().flat_map(|upstream| upstream.replicas()) {
-            let (replica, Some(address)) = (backend.replica, backend.routed) else { continue };
+            let replica = backend.replica;
+            let Some(address) = backend.routed else { continue };
             // A missing placement violates invariant 5.
             let Some(placement) = world.state.placements.get(&replica) else { continue };
-            let own = blocks.get(&placement.node).zip(projects.get(&placement.service.project));
-            let is_own = own.is_some_and(
+
+            let allocation = blocks.get(&placement.node).zip(projects.get(&placement.service.project));
+            let is_in_subnet = allocation.is_some_and(
                 |(block, index)| matches!(address.ip(), IpAddr::V4(ip) if subnet(*block, *index).contains(&ip)),
             );
-            if !is_own || backend.reach != Reach::Via(placement.node) {
-                world.broken(&format!("tables of {node} route {replica} to {address}, which is not in its subnet"));
+            if !is_in_subnet || backend.reach != Reach::Via(placement.node) {
+                world.fail(&format!("tables of {node} route {replica} to {address}, which is not in its subnet"));
             }
         }
     }

@@ -1,3 +1,5 @@
+//! A route stays served during deploys, and while it moves between services.
+
 use std::collections::BTreeMap;
 
 use orca_model::command::Command;
@@ -12,55 +14,65 @@ use crate::sim::World;
 /// (13) A served route stays served while its service has a ready replica, old or new, regardless of any deploy and
 /// whether it becomes ready.
 pub fn check(world: &mut World) {
-    let Some(tables) = newest(world) else { return };
-    let answers = |service: &&ServiceName| tables.services.get(*service).is_some_and(|up| !up.backends.is_empty());
+    let Some(tables) = newest_tables(world) else { return };
+
     let served: BTreeMap<RouteKey, ServiceName> = tables
         .routes
         .iter()
-        .filter(|(_, service)| answers(service))
+        .filter(|(_, service)| tables.services.get(*service).is_some_and(|upstream| !upstream.backends.is_empty()))
         .map(|(route, service)| (route.clone(), service.clone()))
         .collect();
-    for (route, before) in &world.invariants.served {
+
+    for (route, previous_owner) in &world.invariants.served {
         // A more general route may serve it instead.
-        let is_answered = served.keys().any(|other| other.0.covers(&route.0));
-        if !is_answered && can_serve(world, before) && is_wanted(world, route, before) {
-            let now = tables.routes.get(route).map_or("nobody".to_owned(), ServiceName::to_string);
-            world.broken(&format!("{} was answered by {before}, which could, and is left to {now}", route.0));
+        let is_served = served.keys().any(|other| other.0.covers(&route.0));
+        if !is_served && can_serve(world, previous_owner) && is_route_desired(world, route, previous_owner) {
+            let new_owner = tables.routes.get(route).map_or("nobody".to_owned(), ServiceName::to_string);
+            world.fail(&format!(
+                "{} was answered by {previous_owner}, which could, and is left to {new_owner}",
+                route.0
+            ));
         }
     }
+
     world.invariants.served = served;
 }
 
 /// (13) A service whose routes have moved to another is not removed before that one is ready, unless
 /// a service needs its volume in order to start.
 pub fn check_drains(world: &World, command: &Command) {
-    let (Command::Adopt { steps, .. }, Some(tables)) = (command, newest(world)) else { return };
+    let Command::Adopt { steps, .. } = command else { return };
+    let Some(tables) = newest_tables(world) else { return };
     for step in steps {
         let Step::Drain { replica } = step else { continue };
         let Some(name) = world.state.placements.get(replica).map(|placement| &placement.service) else { continue };
-        let hands_over = world.state.services[name].removal.is_some_and(|removal| removal.hands_over)
+        let is_handing_over = world.state.services[name].removal.is_some_and(|removal| removal.hands_over)
             && world.state.waiting_writers(name).next().is_none();
-        let awaited = tables.routes.iter().find(|(route, answers)| *answers == name && is_wanted(world, route, name));
-        if let (true, Some((route, _))) = (hands_over, awaited) {
-            world.broken(&format!("{replica} drains, and nobody else answers {} yet", route.0));
+        let awaited =
+            tables.routes.iter().find(|(route, owner)| *owner == name && is_route_desired(world, route, name));
+
+        if is_handing_over && let Some((route, _)) = awaited {
+            world.fail(&format!("{replica} drains, and nobody else answers {} yet", route.0));
         }
     }
 }
 
 /// The newest tables, if they were built from the newest state.
-fn newest(world: &World) -> Option<&Tables> {
+fn newest_tables(world: &World) -> Option<&Tables> {
     let leader = world.leader.as_ref().filter(|leader| leader.state().generation == world.state.generation)?;
     leader.desired_states().values().map(|desired| &desired.tables).max_by_key(|tables| tables.number)
 }
 
 /// Whether the service has a replica that may get requests, and is not meant to have none.
 fn can_serve(world: &World, service: &ServiceName) -> bool {
-    let (Some(leader), Some(deployed)) = (&world.leader, world.state.services.get(service)) else { return false };
-    let is_wanted = match deployed.removal {
+    let Some(leader) = &world.leader else { return false };
+    let Some(deployed) = world.state.services.get(service) else { return false };
+    let should_serve = match deployed.removal {
         Some(removal) => removal.hands_over,
         None => deployed.wanted() > 0,
     };
-    is_wanted
+
+    should_serve
         && world.state.placements_of(service).any(|(id, placement)| {
             placement.state == PlacementState::Serve
                 && !leader.inventory().is_silent(placement.node, world.now)
@@ -73,9 +85,9 @@ fn can_serve(world: &World, service: &ServiceName) -> bool {
 
 /// Whether a service has the route, another service's newest revision requests it, or its previous owner may return to
 /// a revision that has it. A route that only an abandoned revision requested is dropped with that revision.
-fn is_wanted(world: &World, RouteKey(route): &RouteKey, before: &ServiceName) -> bool {
+fn is_route_desired(world: &World, RouteKey(route): &RouteKey, previous_owner: &ServiceName) -> bool {
     world.state.services.iter().filter(|(_, deployed)| deployed.removal.is_none()).any(|(name, deployed)| {
-        let other = match name == before {
+        let other = match name == previous_owner {
             true => deployed.settled.filter(|_| deployed.rollout.is_some()),
             false => deployed.revisions.keys().next_back().copied(),
         };

@@ -1,3 +1,5 @@
+//! Without faults, the cluster converges on the desired state.
+
 use orca_cluster::leader::Leader;
 use orca_model::id::{Label, ServiceName};
 use orca_model::report::replica::Phase;
@@ -8,76 +10,84 @@ use orca_model::state::PlacementState;
 use crate::sim::World;
 
 /// (8) In a settled world, every service is in its desired state: its rollout has finished, and it has the desired
-/// number of ready replicas of its target. The exception is an image that cannot run, which a story must then expect.
+/// number of ready replicas of its target. The exception is an image that cannot run, which a scenario must then expect.
 pub fn check(world: &World) {
     let Some(leader) = &world.leader else {
-        world.broken("nobody leads");
+        world.fail("nobody leads");
     };
     for (name, deployed) in &world.state.services {
-        if deployed.removal.is_some_and(|removal| removal.hands_over) && hands_over(leader, name) {
+        if deployed.removal.is_some_and(|removal| removal.hands_over) && awaits_route_takeover(leader, name) {
             continue;
         }
         if deployed.removal.is_some() {
-            world.broken(&format!("{name} was removed and is still there"));
+            world.fail(&format!("{name} was removed and is still there"));
         }
+
         let image = match &deployed.spec().source {
             orca_model::spec::Source::Image(image) => image.as_str(),
             orca_model::spec::Source::Module(_) => "ok",
         };
         let can_run = !deployed.is_unreleased()
-            && !["crash", "deaf", "missing", "fades", "unstable"].iter().any(|bad| image.starts_with(bad))
+            && !["crash", "deaf", "missing", "fades", "unstable"].iter().any(|prefix| image.starts_with(prefix))
             && world.state.awaited_revision(name, deployed).is_none()
             && !image.contains("-stalls")
-            && !is_broken(deployed.spec())
-            && deployed.spec().depends_on.iter().all(|needs| is_there(world, &name.project, needs));
+            && !has_failing_probe(deployed.spec())
+            && deployed.spec().depends_on.iter().all(|dependency| has_ready_replica(world, &name.project, dependency));
+
         if deployed.rollout.is_some() && !deployed.stopped {
-            world.broken(&format!("{name} is still being rolled out:\n{}", world.describe()));
+            world.fail(&format!("{name} is still being rolled out:\n{}", world.describe()));
         }
         if !can_run {
             continue;
         }
+
         let placements: Vec<_> = world.state.placements_of(name).collect();
-        let good = placements
+        let ready_count = placements
             .iter()
             .filter(|(id, placement)| {
                 placement.state == PlacementState::Serve
                     && placement.revision == deployed.template()
-                    && leader.inventory().replica(placement.node, *id).is_some_and(|r| r.phase == Phase::Ready)
+                    && leader
+                        .inventory()
+                        .replica(placement.node, *id)
+                        .is_some_and(|report| report.phase == Phase::Ready)
             })
             .count();
-        if good != deployed.wanted() as usize || placements.len() != good {
-            world.broken(&format!("{name} is not as asked:\n{}", world.describe()));
+        if ready_count != deployed.wanted() as usize || placements.len() != ready_count {
+            world.fail(&format!("{name} is not as asked:\n{}", world.describe()));
         }
-        if good > 0 {
+
+        if ready_count > 0 {
             super::schedule::check_settled(world, name, deployed);
         }
     }
+
     for (id, node) in &world.nodes {
         for replica in node.runtime.containers.keys() {
             if !world.state.placements.contains_key(replica) {
-                world.broken(&format!("{id} still has a container of {replica}"));
+                world.fail(&format!("{id} still has a container of {replica}"));
             }
         }
     }
 }
 
 /// Whether the service remains because the one that takes over its routes does not become ready.
-fn hands_over(leader: &Leader, name: &ServiceName) -> bool {
+fn awaits_route_takeover(leader: &Leader, name: &ServiceName) -> bool {
     let waiting = leader.waiting().get(name);
     waiting.is_some_and(|reasons| reasons.iter().any(|reason| matches!(reason, Waiting::ForTaker { .. })))
 }
 
 /// Whether the readiness probe uses a path that never succeeds.
-fn is_broken(spec: &Service) -> bool {
+fn has_failing_probe(spec: &Service) -> bool {
     spec.readiness.as_ref().is_some_and(|probe| probe.check == Check::Http("/broken".to_owned()))
 }
 
 /// Whether a service that another depends on has a replica that serves.
-fn is_there(world: &World, project: &Label, service: &Label) -> bool {
+fn has_ready_replica(world: &World, project: &Label, service: &Label) -> bool {
     let name = ServiceName::new(project.clone(), service.clone());
     let Some(leader) = &world.leader else { return false };
     world.state.placements_of(&name).any(|(id, placement)| {
         placement.state == PlacementState::Serve
-            && leader.inventory().replica(placement.node, id).is_some_and(|r| r.phase == Phase::Ready)
+            && leader.inventory().replica(placement.node, id).is_some_and(|report| report.phase == Phase::Ready)
     })
 }

@@ -1,3 +1,5 @@
+//! The routing tables list only replicas that can serve requests.
+
 use orca_model::report::peers::LinkStatus;
 use orca_model::report::replica::Phase;
 use orca_model::route::Reach;
@@ -12,6 +14,7 @@ pub fn check(world: &World) {
     if leader.state().generation != world.state.generation {
         return;
     }
+
     for (node, desired) in leader.desired_states() {
         for (name, upstream) in &desired.tables.services {
             for id in upstream.unready.iter().map(|backend| backend.replica) {
@@ -19,21 +22,23 @@ pub fn check(world: &World) {
                 if placement
                     .is_none_or(|placement| placement.service != *name || placement.state != PlacementState::Serve)
                 {
-                    world.broken(&format!("tables of {node} list {id} as unready, but it does not serve {name}"));
+                    world.fail(&format!("tables of {node} list {id} as unready, but it does not serve {name}"));
                 }
             }
+
             for backend in &upstream.backends {
                 let id = backend.replica;
                 let Some(placement) = world.state.placements.get(&id) else {
-                    world.broken(&format!("tables of {node} send {name} to {id}, which is no more"));
+                    world.fail(&format!("tables of {node} send {name} to {id}, which is no more"));
                 };
                 if placement.state != PlacementState::Serve {
-                    world.broken(&format!("tables of {node} send {name} to {id}, which leaves"));
+                    world.fail(&format!("tables of {node} send {name} to {id}, which leaves"));
                 }
-                let ready =
+
+                let is_ready =
                     leader.inventory().replica(placement.node, id).is_some_and(|report| report.phase == Phase::Ready);
-                if !ready {
-                    world.broken(&format!("tables of {node} send {name} to {id}, which was not reported ready"));
+                if !is_ready {
+                    world.fail(&format!("tables of {node} send {name} to {id}, which was not reported ready"));
                 }
             }
         }
@@ -45,13 +50,10 @@ pub fn check(world: &World) {
 pub fn check_suspects(world: &World) {
     for node in world.nodes.values().filter(|node| !node.cut_off) {
         for backend in node.tables.services.values().flat_map(|upstream| upstream.replicas()) {
-            let Reach::Via(other) = backend.reach else { continue };
-            let is_reached = node.peers.iter().any(|link| link.node == other && link.status == LinkStatus::Reachable);
-            if world.nodes[&other].cut_off && !is_reached {
-                world.broken(&format!(
-                    "tables of {} list {} on {other}, which it cannot reach",
-                    node.id, backend.replica
-                ));
+            let Reach::Via(peer) = backend.reach else { continue };
+            let is_reached = node.peers.iter().any(|link| link.node == peer && link.status == LinkStatus::Reachable);
+            if world.nodes[&peer].cut_off && !is_reached {
+                world.fail(&format!("tables of {} list {} on {peer}, which it cannot reach", node.id, backend.replica));
             }
         }
     }

@@ -1,3 +1,5 @@
+//! A revision is accepted only after it has stayed healthy for its minimum time.
+
 use orca_model::spec::Source;
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
@@ -15,7 +17,7 @@ pub fn check(world: &World, before: &State) {
         let is_unstable = matches!(&settled.spec.source, Source::Image(image) if image.starts_with("unstable"));
 
         if is_unstable && !settled.spec.min_healthy(world.default_min_healthy).is_zero() {
-            world.broken(&format!("{name} has settled on a revision that crashes:\n{}", world.describe()));
+            world.fail(&format!("{name} has settled on a revision that crashes:\n{}", world.describe()));
         }
     }
 }

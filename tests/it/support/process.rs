@@ -11,8 +11,9 @@ use serde_json::Value;
 use super::wait::wait_for;
 
 /// After this time, a command is considered hung.
-const END_MAX: Duration = Duration::from_secs(240);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(240);
 
+/// The exit code and the output of a finished command.
 #[derive(Debug, Clone)]
 pub struct Ran {
     pub command: String,
@@ -27,15 +28,15 @@ pub struct Ran {
 #[derive(Debug)]
 pub struct Running {
     command: String,
-    begun: Instant,
+    started: Instant,
     child: Child,
-    stdout: Collected,
-    stderr: Collected,
+    stdout: PipeCapture,
+    stderr: PipeCapture,
 }
 
 /// The output read from a pipe, and the thread that reads it.
 #[derive(Debug)]
-struct Collected {
+struct PipeCapture {
     bytes: Arc<Mutex<Vec<u8>>>,
     thread: Option<thread::JoinHandle<()>>,
 }
@@ -46,15 +47,19 @@ impl Running {
         let words = std::iter::once(command.get_program()).chain(command.get_args());
         let words: Vec<String> = words.map(|word| word.to_string_lossy().into_owned()).collect();
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let begun = Instant::now();
+
+        let started = Instant::now();
         let mut child = command.spawn().unwrap_or_else(|error| panic!("cannot run {}: {error}", words[0]));
         let mut stdin = child.stdin.take().unwrap();
         // A process may close its input without reading it.
         drop(stdin.write_all(input));
         drop(stdin);
-        let (stdout, stderr) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
-        let (stdout, stderr) = (Collected::from(stdout), Collected::from(stderr));
-        Running { command: words.join(" "), begun, child, stdout, stderr }
+
+        let stdout = child.stdout.take().unwrap();
+        let stderr = child.stderr.take().unwrap();
+        let stdout = PipeCapture::start(stdout);
+        let stderr = PipeCapture::start(stderr);
+        Running { command: words.join(" "), started, child, stdout, stderr }
     }
 
     pub fn id(&self) -> u32 {
@@ -83,10 +88,11 @@ impl Running {
     /// Waits for the process to exit.
     #[track_caller]
     pub fn end(mut self) -> Ran {
-        let what = format!("the end of {}", self.command);
-        let (status, _): (ExitStatus, _) = wait_for(&what, END_MAX, || self.child.try_wait().unwrap());
-        let took = self.begun.elapsed();
-        let (stdout, stderr) = (self.stdout.end(), self.stderr.end());
+        let description = format!("the end of {}", self.command);
+        let (status, _): (ExitStatus, _) = wait_for(&description, EXIT_TIMEOUT, || self.child.try_wait().unwrap());
+        let took = self.started.elapsed();
+        let stdout = self.stdout.finish();
+        let stderr = self.stderr.finish();
         Ran { command: self.command.clone(), code: status.code().unwrap_or(-1), stdout, stderr, took }
     }
 }
@@ -96,6 +102,7 @@ impl Drop for Running {
         if !matches!(self.child.try_wait(), Ok(None)) {
             return;
         }
+
         drop(self.child.kill());
         drop(self.child.wait());
         if thread::panicking() {
@@ -105,22 +112,23 @@ impl Drop for Running {
     }
 }
 
-impl Collected {
-    fn from(mut pipe: impl io::Read + Send + 'static) -> Collected {
+impl PipeCapture {
+    fn start(mut pipe: impl io::Read + Send + 'static) -> PipeCapture {
         let bytes = Arc::<Mutex<Vec<u8>>>::default();
-        let mut to = Keep(Arc::clone(&bytes));
+        let mut buffer = SharedBuffer(Arc::clone(&bytes));
         let thread = thread::spawn(move || {
             // After an error, the output read so far is used.
-            drop(io::copy(&mut pipe, &mut to));
+            drop(io::copy(&mut pipe, &mut buffer));
         });
-        Collected { bytes, thread: Some(thread) }
+        PipeCapture { bytes, thread: Some(thread) }
     }
 
     fn text(&self) -> String {
         String::from_utf8_lossy(&self.bytes.lock().unwrap()).into_owned()
     }
 
-    fn end(&mut self) -> String {
+    /// Waits until the pipe is closed, and returns all output.
+    fn finish(&mut self) -> String {
         if let Some(thread) = self.thread.take() {
             thread.join().unwrap();
         }
@@ -128,9 +136,9 @@ impl Collected {
     }
 }
 
-struct Keep(Arc<Mutex<Vec<u8>>>);
+struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl io::Write for Keep {
+impl io::Write for SharedBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap().extend(bytes);
         Ok(bytes.len())
@@ -167,7 +175,7 @@ impl Ran {
         self.stdout.lines().map(parse).collect()
     }
 
-    /// Fails the test unless standard output has all of these.
+    /// Fails the test unless standard output contains all of these texts.
     #[track_caller]
     pub fn prints(self, parts: &[&str]) -> Ran {
         for part in parts {
@@ -176,7 +184,7 @@ impl Ran {
         self
     }
 
-    /// Fails the test unless standard error has all of these.
+    /// Fails the test unless standard error contains all of these texts.
     #[track_caller]
     pub fn says(self, parts: &[&str]) -> Ran {
         for part in parts {

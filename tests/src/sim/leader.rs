@@ -1,0 +1,154 @@
+//! Drives the leader's state machine: elections, proposals and the delivery of desired states.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_cluster::leader::{Leader, LeaderAction};
+use orca_cluster::plan::rebalance;
+use orca_cluster::view::View;
+use orca_diagnose::why::explain_failure;
+use orca_model::command::Command;
+use orca_model::desired::DesiredStateDelta;
+use orca_model::event::Actor;
+use orca_model::status::rebalance::Rebalance;
+use rand::Rng;
+
+use super::{DesiredStateUpdate, SimEvent, World, invariant};
+
+impl World {
+    /// Passes the current state to the leader, and executes its actions.
+    pub(super) fn notify_leader_of_state(&mut self) {
+        if let Some(leader) = &mut self.leader {
+            leader.handle_state(Arc::clone(&self.state), self.now);
+        }
+        self.run_leader();
+    }
+
+    pub(super) fn commit_proposal(&mut self, term: u64, command: Command) {
+        // A proposal of a lost term was either replicated in time or not.
+        if term != self.term && self.rng.random_bool(0.5) {
+            return;
+        }
+
+        self.commit(command, Actor::Orca);
+        if let Some(leader) = &mut self.leader {
+            leader.handle_state(Arc::clone(&self.state), self.now);
+            if term == self.term {
+                leader.handle_proposed(self.now);
+            }
+        }
+
+        self.run_leader();
+    }
+
+    pub(super) fn elect(&mut self) {
+        self.term += 1;
+        self.record(format!("leader of term {}", self.term));
+        let mut leader = Leader::new(self.term, Arc::clone(&self.state), self.now, explain_failure);
+        leader.set_default_min_healthy(self.default_min_healthy);
+        leader.handle_clock(self.wall_clock(), self.now);
+
+        // Agents follow every control node.
+        for node in self.nodes.values() {
+            node.last_contact.into_iter().for_each(|at| leader.handle_contact(node.id, at));
+        }
+
+        self.leader = Some(leader);
+        self.next_leader_wakeup = None;
+        self.notify_leader_of_restarts();
+        self.run_leader();
+    }
+
+    pub(super) fn run_leader(&mut self) {
+        let Some(leader) = &mut self.leader else { return };
+        let mut actions = Vec::new();
+        while let Some(action) = leader.poll_order() {
+            actions.push(action);
+        }
+
+        let wake = leader.poll_timeout(self.now);
+        invariant::first_decision::check(self, actions.len());
+        for action in actions {
+            match action {
+                LeaderAction::Propose(command) => {
+                    invariant::availability::check(self, &command);
+                    invariant::served::check_drains(self, &command);
+                    invariant::drained::record_unserved(self, &command);
+                    invariant::rebalanced::check_proposal(self, &command);
+                    let term = self.term;
+                    let delay = self.rng.random_range(1..30);
+                    self.schedule(delay, SimEvent::Commit { term, command });
+                }
+                LeaderAction::SendDesiredState(id, desired) => {
+                    let now = self.now;
+                    let term = self.term;
+                    let Some(node) = self.nodes.get_mut(&id) else { continue };
+                    if node.cut_off {
+                        // This closes its session, and the next one starts with a full desired state.
+                        node.last_sent = None;
+                        continue;
+                    }
+
+                    let session = (term, node.incarnation);
+                    let before =
+                        node.last_sent.take().filter(|(term, incarnation, _)| (*term, *incarnation) == session);
+                    let update = match before {
+                        Some((_, _, before)) => {
+                            DesiredStateUpdate::Delta(Box::new(DesiredStateDelta::between(&before, &desired)))
+                        }
+                        None => DesiredStateUpdate::Full(desired.clone()),
+                    };
+
+                    node.last_sent = Some((term, node.incarnation, *desired));
+                    let arrives =
+                        (now + Duration::from_millis(self.rng.random_range(1..20))).max(node.desired_state_arrives);
+                    node.desired_state_arrives = arrives;
+
+                    let incarnation = node.incarnation;
+                    let delay = arrives.since(now).as_millis() as u64;
+                    self.schedule(delay, SimEvent::UpdateArrives { node: id, incarnation, update });
+                }
+            }
+        }
+
+        let wake = wake.map(|(at, _)| at.max(self.now + Duration::from_millis(1)));
+        if wake != self.next_leader_wakeup {
+            self.next_leader_wakeup = wake;
+            if let Some(at) = wake {
+                let term = self.term;
+                self.schedule(at.since(self.now).as_millis() as u64, SimEvent::LeaderWakes { term });
+            }
+        }
+    }
+
+    /// Replaces the leader immediately.
+    pub fn change_leader(&mut self) {
+        self.elect();
+    }
+
+    /// Every control node gets the notices, so every leader knows them.
+    pub(super) fn notify_leader_of_restarts(&mut self) {
+        if let Some(leader) = &mut self.leader {
+            leader.handle_restarts(self.nodes.values().filter_map(|node| Some((node.id, node.restarting?))).collect());
+        }
+    }
+
+    /// Calls `read` with the leader's view of the cluster. Returns `None` while there is no leader.
+    pub fn with_view<T>(&self, read: impl FnOnce(View<'_>) -> T) -> Option<T> {
+        let leader = self.leader.as_ref()?;
+        let recent = BTreeMap::new();
+        let inventory = leader.inventory();
+        let sent = leader.sent();
+        Some(read(View { state: &self.state, inventory, sent, recent: &recent, now: self.now }))
+    }
+
+    pub fn plan_rebalance(&self) -> Rebalance {
+        self.with_view(rebalance::plan).unwrap_or_default()
+    }
+
+    /// The command that starts the present plan.
+    pub fn rebalance(&self) -> Command {
+        Command::Rebalance { parent: self.state.generation, targets: self.plan_rebalance().targets() }
+    }
+}
