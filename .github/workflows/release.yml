@@ -66,8 +66,11 @@ jobs:
           if-no-files-found: error
           compression-level: 0
 
+  test:
+    uses: ./.github/workflows/nightly.yml
+
   publish:
-    needs: build
+    needs: [build, test]
     runs-on: ubuntu-24.04
     environment: release
     timeout-minutes: 30
