@@ -10,7 +10,6 @@ mod addresses;
 mod attach;
 mod build;
 mod create;
-mod error;
 mod events;
 mod exec;
 mod gpu;
@@ -26,9 +25,7 @@ mod pause;
 mod pid_namespace;
 mod process;
 mod pull;
-mod raw;
 mod records;
-mod reference;
 mod resolv_conf;
 mod running;
 pub(crate) mod secrets;
@@ -50,16 +47,18 @@ use orca_model::desired::project_of_network;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Cause, Engine};
 use orca_model::time::Timestamp;
+pub(crate) use orca_transfer::docker::error::cause_message;
+use orca_transfer::docker::{DockerApi, RESPONSE_TIMEOUT, error, reference};
+pub use orca_transfer::docker::{Error, socket_from_environment};
+use orca_transfer::image::ImageSender;
+pub use orca_transfer::image::{Export, TransferError};
 use tokio::sync::{mpsc, watch};
 
 use self::address_owners::AddressOwners;
 pub use self::attach::{AttachedInput, Attachment, RunState};
 pub use self::build::CacheRecord;
-pub use self::error::Error;
-pub(crate) use self::error::cause_message;
 pub use self::events::{ContainerEvent, Events};
 pub use self::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, RunError, Size, StartErrorFilter, output_tail};
-pub use self::image::{Export, TransferError};
 pub use self::logs::{LogEntry, LogLine, LogRequest, Source};
 pub use self::network::{DnsMode, NetworkMember};
 pub use self::pause::{GUARD_ARGUMENT, Paused, ResumeGuard, guard};
@@ -82,11 +81,6 @@ const LABEL_NAMESERVER: &str = "orca.nameserver";
 /// The service's port, so that a rediscovered container's address is known without its desired state.
 const LABEL_PORT: &str = "orca.port";
 
-const SOCKET_DEFAULT: &str = "/var/run/docker.sock";
-
-/// The timeout for the start of a response. Under load, creating a container takes seconds, not minutes.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
-
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The engine's Unix socket; [`socket_from_environment`] returns the default.
@@ -101,12 +95,6 @@ pub struct Config {
     pub restore_journal: PathBuf,
 }
 
-/// `DOCKER_HOST` if it names a Unix socket, else Docker's default.
-pub fn socket_from_environment() -> PathBuf {
-    let host = std::env::var("DOCKER_HOST").unwrap_or_default();
-    host.strip_prefix("unix://").unwrap_or(SOCKET_DEFAULT).into()
-}
-
 /// A Docker client; cheap to clone. Creating it does not connect to Docker.
 #[derive(Debug, Clone)]
 pub struct Docker {
@@ -116,6 +104,7 @@ pub struct Docker {
 #[derive(Debug)]
 struct Inner {
     config: Config,
+    api: DockerApi,
     /// Held while a network is created and joined, or found unused and removed, so that it is not removed between
     /// creation and joining, and no address is assigned twice.
     networks: tokio::sync::Mutex<network::Allocations>,
@@ -140,7 +129,11 @@ struct Inner {
 
 impl Docker {
     pub fn new(config: Config) -> Docker {
+        let api = DockerApi::new(config.socket.clone());
+        let image_sender = ImageSender::new(api.clone(), config.state_directories.first().cloned());
+
         let inner = Inner {
+            api,
             config,
             networks: tokio::sync::Mutex::default(),
             network_settings: watch::Sender::default(),
@@ -149,7 +142,7 @@ impl Docker {
             dns_mode: watch::Sender::new(DnsMode::Aliases),
             resolv_conf: resolv_conf::Settings::default(),
             address_owners: AddressOwners::default(),
-            images: image::ImageCache::default(),
+            images: image::ImageCache::new(image_sender),
             last_pull_progress: tokio::time::Instant::now().into(),
             pause_state: watch::Sender::default(),
             attached: watch::Sender::default(),
@@ -185,20 +178,20 @@ impl Docker {
         &self.inner.config
     }
 
-    /// Each request opens a new connection, so there is nothing to cache or become stale.
+    pub(crate) fn api(&self) -> &DockerApi {
+        &self.inner.api
+    }
+
     fn client(&self) -> Result<bollard::Docker, Cause> {
         self.client_with_timeout(RESPONSE_TIMEOUT)
     }
 
     fn client_with_timeout(&self, timeout: Duration) -> Result<bollard::Docker, Cause> {
-        let socket = self.config().socket.to_string_lossy();
-        bollard::Docker::connect_with_unix(&socket, timeout.as_secs().max(1), bollard::API_DEFAULT_VERSION)
-            .map(|client| client.with_request_modifier(pull::url_safe_credentials))
-            .map_err(|error| self.cause(error))
+        Ok(self.api().client_with_timeout(timeout)?.with_request_modifier(pull::url_safe_credentials))
     }
 
     fn cause(&self, error: bollard::errors::Error) -> Cause {
-        error::cause(error, &self.config().socket)
+        self.api().cause(error)
     }
 
     /// Lists this cluster's containers that also have these labels, in any state.

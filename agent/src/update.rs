@@ -18,7 +18,6 @@ use orca_wire::Stream;
 use orca_wire::message::update::{UpdateOperation, UpdateResponse, UpdateRpc};
 use orca_wire::stream::StreamError;
 
-pub use self::stage::{BUILT_IN_KEY, is_signed};
 pub use self::store::UpdateError;
 use self::store::{OWN_BINARY, Record, Store, sha256};
 use crate::clock::now;

@@ -2,5 +2,3 @@
 
 pub mod backup;
 pub(crate) mod transfer;
-
-pub use self::transfer::upload;

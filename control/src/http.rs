@@ -39,7 +39,7 @@ use tracing::{debug, error, warn};
 
 pub use self::forward::Forwarded;
 use self::problem::Problem;
-use crate::api::Core;
+use crate::core::Core;
 use crate::listener::limits::{ConnectionLimits, Slot, Slots};
 use crate::listener::{ApiListener, HttpPorts};
 

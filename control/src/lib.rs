@@ -24,8 +24,19 @@ pub mod leader;
 pub mod notify;
 pub mod session;
 
-pub mod api;
 pub mod auth;
+pub mod core;
+pub mod refusal;
+
+mod backup;
+mod git;
+pub mod llm;
+mod volume;
+
+pub mod api;
+pub mod webhook;
+
+pub mod client_plane;
 pub mod http;
 pub mod listener;
 

@@ -28,10 +28,11 @@ use tracing::{debug, error, warn};
 
 use self::accept::accept;
 use self::renewal::renew_periodically;
-use crate::api::{self, Core};
+use crate::api;
 use crate::auth::Refusal;
 use crate::bootstrap::BootstrapInfo;
 use crate::config::Layout;
+use crate::core::Core;
 use crate::error::RunError;
 use crate::leader::{Driver, Overview};
 use crate::listener::ApiListener;
@@ -113,7 +114,7 @@ impl Control {
             () = &mut http => Err(RunError::Endpoint(api_listener.http_address())),
             never = acme_issuer.run() => match never {},
             never = backup::run(core.clone()) => match never {},
-            never = api::volume::recover(core.clone()) => match never {},
+            never = crate::volume::mover::recover(core.clone()) => match never {},
             () = wait_for_clone_marker(layout.node().join(CLONE_MARKER)) => Err(RunError::Cloned),
             never = notifier.run() => match never {},
             never = monitor::run(core.clone()) => match never {},

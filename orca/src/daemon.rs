@@ -4,7 +4,6 @@
 //! component fails permanently. Start-up, handover and shutdown each have their own module.
 
 mod addresses;
-pub mod arguments;
 pub(crate) mod bootstrap;
 mod control_plane;
 pub mod data_dir;
@@ -17,7 +16,6 @@ pub mod reload;
 mod runtime;
 mod sealing;
 mod shutdown;
-mod signals;
 mod startup;
 mod succession;
 mod supervisor;
@@ -38,19 +36,18 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{Level, info, warn};
 
-pub use self::addresses::{PORT_PUBLIC, PORT_UNPRIVILEGED, advertised, host_name, reachable, towards};
-use self::arguments::ServerArgs;
+pub use self::addresses::{advertised, reachable, towards};
 pub use self::bootstrap::introduce;
 pub use self::control_plane::{agent_identity, control_config};
 use self::handover::{HandoverListener, PredecessorProcess};
-pub use self::listeners::https_beside;
 use self::runtime::BackgroundRuntime;
 pub use self::runtime::block_on;
-pub use self::signals::Signals;
 use self::supervisor::{ControlPlaneState, wait_for_open_attempt};
-use crate::exit::{Exit, Failure};
-use crate::log;
-use crate::output::Output;
+use orca_client::exit::{Exit, Failure};
+use orca_client::host::ServerArgs;
+use orca_client::log;
+use orca_client::output::Output;
+use orca_client::signals::Signals;
 
 /// A running server. [`stop`](Server::stop) shuts it down gracefully; dropping it does not.
 pub struct Server {
@@ -147,7 +144,7 @@ impl Server {
     /// Waits for a stop signal or a fatal error.
     pub async fn until_told(&mut self) -> Result<(), Failure> {
         let to_failure = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
-        let mut signals = Signals::new();
+        let mut signals = Signals::install();
 
         tokio::select! {
             () = signals.told() => Ok(()),

@@ -1,117 +1,27 @@
-//! The `orca` binary. Parses the command line, sets up logging, runs one command and returns its exit code.
+//! The `orca` binary: the client, the server process and the commands that manage a node on this machine.
 
-mod cli;
 mod commands;
-mod context;
 mod daemon;
-mod exit;
-mod files;
-mod log;
-mod moment;
-mod options;
-mod output;
-mod session;
-mod shell;
-mod stale;
+mod host;
 
 use std::process::ExitCode;
 
-use clap::FromArgMatches as _;
-
-use self::cli::{Cli, Command, dispatch, hints};
-use self::exit::{Exit, Failure};
-use self::options::{GlobalOptions, StaleMarker};
-use self::output::Output;
-use self::stale::StalePolicy;
-
-/// The number of runtime yields in which connections can announce that they are closed. One sends the packet, and the
-/// others are for tasks that must finish first.
-const CLOSE_YIELDS: usize = 8;
+use orca_client::log;
+use orca_client::options::LogFormat;
 
 fn main() -> ExitCode {
-    // Internal entry points: a server starts these subprocesses, and they are not part of the command line interface.
-    if std::env::args_os().nth(1).is_some_and(|argument| argument == orca_wasm::COMPILER_ARGUMENT) {
-        return orca_wasm::compile_modules();
-    }
-    if std::env::args_os().nth(1).is_some_and(|argument| argument == orca_backup::ARGUMENT) {
-        return orca_backup::work();
-    }
-    if std::env::args_os().nth(1).is_some_and(|argument| argument == orca_agent::docker::GUARD_ARGUMENT) {
-        return orca_agent::docker::guard();
-    }
-    if std::env::args_os().nth(1).is_some_and(|argument| argument == daemon::reload::ARGUMENT) {
-        return daemon::reload::run();
-    }
-    if std::env::args_os().nth(1).is_some_and(|argument| argument == orca_agent::update::guard::GUARD_ARGUMENT) {
-        log::init_for_server(options::LogFormat::Text, tracing::Level::INFO);
-        return orca_agent::update::guard::run();
-    }
+    let first_argument = std::env::args_os().nth(1);
 
-    let mut tree = cli::command();
-    let matches = match tree.try_get_matches_from_mut(std::env::args_os()) {
-        Ok(matches) => matches,
-        Err(error) => return report_usage_error(&error, &tree),
-    };
-    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    // A server runs for a long time, and does not need the definitions and help texts of all commands.
-    drop((matches, tree));
-
-    let policy = StalePolicy::of(&cli.command);
-    cli.global.stale = (policy != StalePolicy::Refuse).then(StaleMarker::default);
-    let output = Output::new(&cli.global);
-
-    let result = if cli.global.json && !cli.command.prints_data() {
-        Err(Failure::input("this command has no JSON output").fix("run it without --json"))
-    } else {
-        run(cli, &output)
-    };
-
-    output.warn_if_stale();
-    let result = if output.staleness().is_some() { policy.conclude(result) } else { result };
-    match result {
-        Ok(code) => code,
-        Err(failure) => {
-            output.fail(&failure);
-            failure.exit.into()
+    // A server starts the internal entry points as subprocesses. They are not part of the command-line interface.
+    match first_argument.as_ref().and_then(|argument| argument.to_str()) {
+        Some(orca_wasm::COMPILER_ARGUMENT) => orca_wasm::compile_modules(),
+        Some(orca_backup::ARGUMENT) => orca_backup::work(),
+        Some(orca_agent::docker::GUARD_ARGUMENT) => orca_agent::docker::guard(),
+        Some(daemon::reload::ARGUMENT) => daemon::reload::run(),
+        Some(orca_agent::update::guard::GUARD_ARGUMENT) => {
+            log::init_for_server(LogFormat::Text, tracing::Level::INFO);
+            orca_agent::update::guard::run()
         }
+        _ => orca_client::main(&host::LinuxHost),
     }
-}
-
-/// Reports a usage error, with a specific hint if there is one and with clap's message otherwise.
-fn report_usage_error(error: &clap::Error, tree: &clap::Command) -> ExitCode {
-    let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-    let Some(failure) = hints::explain(error, &arguments, tree) else { error.exit() };
-    let before_command = arguments.iter().take_while(|word| *word != "--");
-    let global =
-        GlobalOptions { json: before_command.into_iter().any(|word| word == "--json"), ..GlobalOptions::default() };
-
-    Output::new(&global).fail(&failure);
-    failure.exit.into()
-}
-
-fn run(cli: Cli, output: &Output) -> Result<ExitCode, Failure> {
-    let command = match cli.command {
-        Command::Server(command) => return dispatch::serve(command, &cli.global, output),
-        Command::Client(command) => command,
-    };
-
-    log::init_for_command(output.verbose);
-    // One thread is enough and starts faster. A client waits for one response at a time.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::from_error(Exit::General, &error))?;
-
-    let result = runtime.block_on(dispatch::run(command, &cli.global, output));
-    // The command's connections have been dropped, but their drivers must still notify the servers. Otherwise each one
-    // occupies a slot until its idle timeout.
-    runtime.block_on(async {
-        for _ in 0..CLOSE_YIELDS {
-            tokio::task::yield_now().await;
-        }
-    });
-
-    // A thread may be reading the terminal, and cannot be interrupted.
-    runtime.shutdown_background();
-    result
 }

@@ -9,8 +9,8 @@ use orca_model::report::replica::Cause;
 use orca_model::time::Timestamp;
 use serde_json::Value;
 
-use super::image::content_id;
 use super::{Docker, cause_message, timestamp};
+use orca_transfer::image::content_id;
 
 /// How long the engine may take to measure or to prune its cache.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -34,12 +34,12 @@ impl Docker {
 
     /// Whether the engine has a complete image of this name.
     pub async fn has_built(&self, name: &str) -> Result<bool, Cause> {
-        Ok(self.inspect_image(name).await?.as_ref().and_then(content_id).is_some())
+        Ok(self.api().inspect_image(name).await?.as_ref().and_then(content_id).is_some())
     }
 
     /// bollard's model of this response lacks the field that engines before version 29 use.
     pub async fn build_cache(&self) -> Result<Vec<CacheRecord>, String> {
-        let usage = self.get_json("/system/df?type=build-cache&verbose=true", CACHE_TIMEOUT).await;
+        let usage = self.api().get_json("/system/df?type=build-cache&verbose=true", CACHE_TIMEOUT).await;
         let usage = usage.map_err(|error| cause_message(&self.cause(error)))?;
         let records = usage["BuildCache"].as_array().or_else(|| usage["BuildCacheUsage"]["Items"].as_array());
         Ok(records.into_iter().flatten().filter_map(cache_record).collect())

@@ -33,7 +33,7 @@ impl Docker {
         if assigned.is_empty() {
             return Ok(GpuAccess::default());
         }
-        let info = self.get_json("/info", RESPONSE_TIMEOUT).await.map_err(|error| self.cause(error))?;
+        let info = self.api().get_json("/info", RESPONSE_TIMEOUT).await.map_err(|error| self.cause(error))?;
         GpuAccess::of(assigned, &discover().await, &info)
     }
 }

@@ -1,35 +1,26 @@
-//! Identifies images by their content, and records which ones Orca added to the engine.
-//!
-//! An image ID is the digest of the configuration in Docker's classic store, and of the manifest in its containerd store.
-//! The *content ID* is the same in both: a SHA-256 of the platform, the uncompressed layers and the runtime configuration.
+//! Finds images by their [content ID](content_id), and records which ones Orca added to the engine.
 //!
 //! An image cannot be labelled without changing it, so the records are tags below `orca.invalid/CLUSTER`. A tag also
 //! keeps the containerd store from deleting an image whose name moves to another one.
 
-mod archive;
 mod cleanup;
 mod inspect;
-mod spool;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use bollard::models::{ImageInspect, ImageSummary};
 use bollard::query_parameters::{ListImagesOptions, TagImageOptionsBuilder};
 use futures_util::future::join_all;
 use orca_model::report::replica::Cause;
 use orca_model::spec::image::{ImageDataPaths, LocalImage, is_rate_limit};
 use orca_model::time::Timestamp;
-use serde_json::{Value, json};
-use tokio::sync::OnceCell;
+use orca_transfer::image::{ImageSender, WeakMap, content_id, layers, sha256};
 use tokio::time::timeout;
 
-use self::spool::Spool;
 use self::transfer::Download;
-pub use self::transfer::{Export, TransferError};
 use super::reference::{Reference, familiar};
 use super::{Docker, Error, error, timestamp};
 
@@ -43,12 +34,11 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The start of every tag that Orca adds.
 const MARKER_PREFIX: &str = "orca.invalid/";
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct ImageCache {
     /// By image ID. A search inspects only the images that are new since the last one.
     identities: Mutex<BTreeMap<String, Arc<Identity>>>,
-    /// By image ID.
-    spools: WeakMap<OnceCell<Spool>>,
+    sender: ImageSender,
     /// By content ID.
     downloads: WeakMap<Download>,
 }
@@ -60,10 +50,6 @@ struct Identity {
     content: String,
     layers: Vec<String>,
 }
-
-/// A map that shares each value between its users, and drops it with the last one.
-#[derive(Debug)]
-struct WeakMap<T>(Mutex<BTreeMap<String, Weak<T>>>);
 
 /// The kinds of tags that Orca adds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,19 +64,9 @@ enum Marker {
     Name,
 }
 
-impl<T> Default for WeakMap<T> {
-    fn default() -> WeakMap<T> {
-        WeakMap(Mutex::default())
-    }
-}
-
-impl<T: Default> WeakMap<T> {
-    fn get(&self, key: &str) -> Arc<T> {
-        let mut values = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        values.retain(|_, value| value.strong_count() > 0);
-        let value = values.get(key).and_then(Weak::upgrade).unwrap_or_default();
-        values.insert(key.to_owned(), Arc::downgrade(&value));
-        value
+impl ImageCache {
+    pub(super) fn new(sender: ImageSender) -> ImageCache {
+        ImageCache { identities: Mutex::default(), sender, downloads: WeakMap::default() }
     }
 }
 
@@ -129,7 +105,7 @@ impl Docker {
 
         let mut found = Vec::new();
         for name in names {
-            if let Some(image) = self.inspect_image(&Reference::parse(name).normalized()).await? {
+            if let Some(image) = self.api().inspect_image(&Reference::parse(name).normalized()).await? {
                 found.push((name.clone(), image));
             }
         }
@@ -194,7 +170,7 @@ impl Docker {
 
         summaries.retain(|image| !identities.contains_key(&image.id));
         for batch in summaries.chunks(CONCURRENT_INSPECTIONS) {
-            let inspections: Vec<_> = batch.iter().map(|image| self.inspect_image(&image.id)).collect();
+            let inspections: Vec<_> = batch.iter().map(|image| self.api().inspect_image(&image.id)).collect();
             // An image that cannot be inspected is of no use, and must not hide the others.
             for image in join_all(inspections).await.into_iter().flatten().flatten() {
                 let Some(id) = image.id.clone() else { continue };
@@ -213,19 +189,19 @@ impl Docker {
         let has_content = |image: &ImageInspect| content_id(image).as_deref() == Some(content);
         for marker in [Marker::Content, Marker::Used] {
             let reference = marker.reference(&self.config().cluster, content);
-            if let Some(image) = self.inspect_image(&reference).await?.filter(has_content) {
+            if let Some(image) = self.api().inspect_image(&reference).await?.filter(has_content) {
                 return Ok(Some(image));
             }
         }
 
         let mut found = match name {
-            Some(name) => self.inspect_image(name).await?.filter(has_content),
+            Some(name) => self.api().inspect_image(name).await?.filter(has_content),
             None => None,
         };
         if found.is_none() {
             let identity = self.newest_images().await?.into_iter().find(|image| image.content == content);
             if let Some(identity) = identity {
-                found = self.inspect_image(&identity.id).await?.filter(has_content);
+                found = self.api().inspect_image(&identity.id).await?.filter(has_content);
             }
         }
 
@@ -237,7 +213,7 @@ impl Docker {
 
     /// Records that Orca built the image of this name, so that a cleanup removes it when no revision needs it.
     pub async fn mark_built(&self, name: &str) -> Result<(), Cause> {
-        let Some(image) = self.inspect_image(name).await? else { return Ok(()) };
+        let Some(image) = self.api().inspect_image(name).await? else { return Ok(()) };
         let Some(content) = content_id(&image) else { return Ok(()) };
         self.mark(&image, Marker::Content, &content).await?;
         self.mark(&image, Marker::Name, &name_digest(name)).await
@@ -270,46 +246,9 @@ impl Docker {
     }
 }
 
-/// [`None`] without layers: the containerd store reports none for an image whose content is incomplete. Revisions store
-/// the result, so the encoding must never change.
-pub(super) fn content_id(image: &ImageInspect) -> Option<String> {
-    let layers = Some(layers(image)).filter(|layers| !layers.is_empty())?;
-    let config = image.config.clone().unwrap_or_default();
-    let check = config.healthcheck.unwrap_or_default();
-
-    // Engines differ in whether they omit empty values. Only arrays are used, whose order is defined.
-    let text = |text: Option<String>| json!(text.unwrap_or_default());
-    let list = |list: Option<Vec<String>>| json!(list.unwrap_or_default());
-    let set = |list: Option<Vec<String>>| json!(list.into_iter().flatten().collect::<BTreeSet<_>>());
-
-    let labels: BTreeSet<(String, String)> = config.labels.into_iter().flatten().collect();
-    let limits = [check.interval, check.timeout, check.retries, check.start_period].map(Option::unwrap_or_default);
-    let fields = Value::Array(vec![
-        text(image.os.clone()),
-        text(image.architecture.clone()),
-        json!(layers),
-        text(config.user),
-        text(config.working_dir),
-        text(config.stop_signal),
-        list(config.env),
-        list(config.entrypoint),
-        list(config.cmd),
-        set(config.exposed_ports),
-        set(config.volumes),
-        json!(labels),
-        list(check.test),
-        json!(limits),
-    ]);
-    Some(sha256(&fields.to_string()))
-}
-
 /// Whether any cluster on this engine pulled the image.
 fn is_pulled(image: &ImageInspect) -> bool {
     image.repo_tags.iter().flatten().any(|tag| tag.starts_with(MARKER_PREFIX) && tag.contains("/pulled:"))
-}
-
-fn layers(image: &ImageInspect) -> &[String] {
-    image.root_fs.as_ref().and_then(|root| root.layers.as_deref()).unwrap_or_default()
 }
 
 fn data_paths(image: &ImageInspect) -> Option<ImageDataPaths> {
@@ -328,47 +267,4 @@ fn changed_at(image: &ImageInspect) -> Option<Timestamp> {
 
 fn name_digest(name: &str) -> String {
     sha256(familiar(&Reference::parse(name).normalized()))
-}
-
-fn sha256(text: &str) -> String {
-    let hex: String = digest(&SHA256, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("sha256:{hex}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn content(id: &str, config: Value, layers: &[&str]) -> Option<String> {
-        let root = json!({"Type": "layers", "Layers": layers});
-        let image = json!({"Id": id, "Os": "linux", "Architecture": "amd64", "Config": config, "RootFS": root});
-        content_id(&serde_json::from_value(image).unwrap())
-    }
-
-    #[test]
-    fn both_stores_give_an_image_the_same_content_id() {
-        let classic = json!({"User": "", "Cmd": ["app"], "Entrypoint": null, "Labels": {}, "Image": "sha256:9"});
-        let containerd = json!({"Cmd": ["app"]});
-        let id = content("sha256:1", classic, &["a", "b"]);
-        assert!(id.is_some());
-        assert_eq!(content("sha256:2", containerd.clone(), &["a", "b"]), id);
-        assert_ne!(content("sha256:2", containerd, &["a", "c"]), id);
-        assert_ne!(content("sha256:2", json!({"Entrypoint": ["app"]}), &["a", "b"]), id);
-    }
-
-    #[test]
-    fn a_value_is_shared_only_while_it_is_in_use() {
-        let map = WeakMap::<OnceCell<u8>>::default();
-        let first = map.get("a");
-        first.set(1).unwrap();
-        assert_eq!((map.get("a").get(), map.get("b").get()), (Some(&1), None));
-        drop(first);
-        assert_eq!(map.get("a").get(), None);
-    }
-
-    #[test]
-    fn an_image_with_an_empty_root_file_system_has_no_content_id() {
-        assert_eq!(content("sha256:1", json!({}), &[]), None);
-        assert_eq!(content_id(&ImageInspect::default()), None);
-    }
 }

@@ -20,10 +20,10 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::create::container;
-use super::image::content_id;
 use super::reference::Reference;
 use super::secrets::{Open, resolve};
 use super::{Docker, cause_message, error};
+use orca_transfer::image::content_id;
 
 /// The name of Docker's own registry in credentials.
 const REGISTRY_DEFAULT: &str = "https://index.docker.io/v1/";
@@ -66,11 +66,11 @@ impl Docker {
                 return Err(missing(container.image.clone()));
             }
 
-            let previous = self.inspect_image(&requested).await?;
+            let previous = self.api().inspect_image(&requested).await?;
             match self.pull(desired, container, &reference, open, progress).await {
                 Ok(result) => {
                     pulled = Some(result);
-                    found = self.inspect_image(&requested).await?;
+                    found = self.api().inspect_image(&requested).await?;
                     if let Some(image) =
                         found.as_ref().filter(|image| previous.is_none_or(|previous| previous.id != image.id))
                     {
@@ -140,7 +140,7 @@ impl Docker {
         match &cause {
             Cause::ImageMissing { .. } => image_gone(),
             Cause::PullFailed { .. } if can_move(&container.image) => {
-                let by_name = self.inspect_image(&reference.normalized()).await.ok().flatten();
+                let by_name = self.api().inspect_image(&reference.normalized()).await.ok().flatten();
                 let is_built_here = by_name.is_some_and(|image| image.repo_digests.unwrap_or_default().is_empty());
                 if is_built_here { image_gone() } else { cause }
             }
@@ -157,7 +157,7 @@ impl Docker {
 
         let client = self.client()?;
         for name in std::iter::once(requested).chain(container.digest.as_deref()) {
-            match self.request_image(&client, name).await {
+            match self.api().request_image(&client, name).await {
                 Ok(image) => return Ok(Some(image)),
                 Err(error) if error::status(&error) == Some(404) => {}
                 Err(error) if error::status(&error) == Some(400) => {

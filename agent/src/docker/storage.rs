@@ -3,5 +3,4 @@
 pub(crate) mod drill;
 pub(crate) mod renames;
 pub(crate) mod scan;
-mod seed;
 pub(crate) mod transfer;

@@ -12,7 +12,7 @@ pub async fn serve(docker: &Docker, rpc: ImageRpc, mut stream: Stream) -> Result
     let mut ignore = |_: Pulling| {};
     let result = match rpc {
         ImageRpc::Send { content } => match docker.export_content(&content).await {
-            Ok(export) => docker.send_image(&export, &mut stream, &mut ignore).await,
+            Ok(export) => docker.image_sender().send(&export, &mut stream, &mut ignore).await,
             Err(error) => Err(error),
         },
         ImageRpc::Receive { name } => docker.receive_image(name.as_deref(), &mut stream, &mut ignore).await,

@@ -11,11 +11,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA256};
-use minisign_verify::{PublicKey, Signature};
+use minisign_verify::PublicKey;
 use orca_model::release::installation::{InstallPhase, Installation};
 use orca_model::release::{self, ARCHIVE_BYTES_MAX, Release, Version};
 use orca_model::spec::Update;
 use orca_model::version::ClusterVersion;
+use orca_transfer::release::{BUILT_IN_KEY, is_signed};
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use tokio::io::AsyncWriteExt as _;
@@ -24,16 +25,9 @@ use tokio::time::timeout;
 use super::store::{OWN_BINARY, Record, Store, UpdateError, hex, path_error, sha256, sync};
 use super::unit::{self, OwnUnit, run};
 
-/// Set by `cargo xtask dist`.
-pub const BUILT_IN_KEY: Option<&str> = option_env!("ORCA_RELEASE_KEY");
 const KEY_FILE: &str = "/etc/orca/release.pub";
 /// The longest wait between two parts of an archive.
 const STALL_MAX: Duration = Duration::from_secs(60);
-
-/// Checks the minisign signature of a release list.
-pub fn is_signed(key: &PublicKey, list: &str, signature: &str) -> bool {
-    Signature::decode(signature).and_then(|signature| key.verify(list.as_bytes(), &signature, false)).is_ok()
-}
 
 pub fn trusted_keys() -> Result<Vec<PublicKey>, UpdateError> {
     let text = match fs::read_to_string(KEY_FILE) {

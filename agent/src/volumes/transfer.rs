@@ -1,21 +1,13 @@
 //! This node's part in a volume move: it sends its volumes, or receives those of another node. The initial content
 //! of a new volume is sent in the same format, by a node or by the CLI.
 //!
-//! The file system work runs on a blocking thread, which exchanges chunks with the stream through a short queue, so memory
-//! does not grow with the size of a file. The work stops when the stream ends. The leader records a copy before it is
+//! The work stops when the stream ends. The leader records a copy before it is
 //! created, and has an incomplete one deleted.
 
-mod format;
-mod inode;
-mod receive;
-mod send;
-#[cfg(test)]
-mod tests;
-
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use orca_cluster::reconciler::ActionResult;
@@ -23,24 +15,19 @@ use orca_model::backup::VolumeName;
 use orca_model::desired::DesiredReplica;
 use orca_model::secret::{Opaque, SecretName};
 use orca_model::volume::Location;
+use orca_transfer::directory::{self, QUEUE_LENGTH, TreeSender, receive_pass, send_pass};
 use orca_wire::Stream;
 use orca_wire::cause::chain;
-use orca_wire::codec::RAW_LENGTH_MAX;
 use orca_wire::message::volume::{SendPass, TransferReply, TransferRpc};
-use orca_wire::stream::{Item, StreamError};
+use orca_wire::stream::StreamError;
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::timeout_at;
 use tracing::warn;
 use zeroize::Zeroizing;
 
-use self::send::{Sink, TreeSender};
 use crate::docker;
 use crate::docker::{Docker, UnsealError};
-
-/// The number of chunks, of 64 KiB each, that may wait between the stream and the thread.
-const QUEUE_LENGTH: usize = 16;
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
 enum TransferError {
@@ -70,7 +57,7 @@ pub async fn run(docker: &Docker, rpc: TransferRpc, mut stream: Stream) -> Resul
             TransferRpc::SendInUse { locations, pause } => send_in_use(docker, &locations, pause, &mut stream).await,
             TransferRpc::Receive(volumes) => receive(docker, &volumes, &mut stream).await,
             TransferRpc::Find(names) => {
-                Ok(stream.send(&TransferReply::Found { names: docker.existing_volumes(&names).await? }).await?)
+                Ok(stream.send(&TransferReply::Found { names: docker.api().existing_volumes(&names).await? }).await?)
             }
             TransferRpc::SendSeed { name, subpath } => send_seed(docker, &name, &subpath, &mut stream).await,
         }
@@ -98,8 +85,8 @@ pub async fn run(docker: &Docker, rpc: TransferRpc, mut stream: Stream) -> Resul
 async fn measure(docker: &Docker, locations: &[Location]) -> Result<TransferReply, TransferError> {
     let mut bytes = 0;
     for location in locations {
-        let directory = docker.source_directory(location).await?;
-        bytes += spawn_blocking(move || send::measure(&directory)).await??;
+        let directory = docker.api().source_directory(location).await?;
+        bytes += spawn_blocking(move || directory::measure(&directory)).await??;
     }
     Ok(TransferReply::Measured { bytes })
 }
@@ -136,7 +123,7 @@ async fn prepare(
 async fn tree_senders(docker: &Docker, locations: &[Location]) -> Result<Vec<TreeSender>, TransferError> {
     let mut senders = Vec::new();
     for location in locations {
-        senders.push(TreeSender::new(docker.source_directory(location).await?));
+        senders.push(TreeSender::new(docker.api().source_directory(location).await?));
     }
     Ok(senders)
 }
@@ -198,59 +185,18 @@ async fn send_paused(
 /// Sends a directory of an existing Docker volume as the initial content of a new volume.
 async fn send_seed(docker: &Docker, name: &str, subpath: &str, stream: &mut Stream) -> Result<(), TransferError> {
     let missing_error = || io::Error::other(format!("the Docker volume {name} has no directory {subpath}"));
-    let directory = docker.seed_directory(name, subpath).await?.ok_or_else(missing_error)?;
+    let directory = docker.api().seed_directory(name, subpath).await?.ok_or_else(missing_error)?;
 
     stream.may_rest();
     stream.send(&TransferReply::Progress { done: 0 }).await?;
     send_pass(vec![TreeSender::new(directory)], true, stream, |_| {}).await??;
-    docker.check_unmounted(&Location::Docker(name.to_owned())).await?;
+    docker.api().check_unmounted(&Location::Docker(name.to_owned())).await?;
     Ok(stream.send(&TransferReply::PassDone).await?)
-}
-
-/// Sends a directory as the initial content of a volume. The inner error is a failure to read it.
-pub async fn upload(
-    directory: PathBuf,
-    stream: &mut Stream,
-    progress: impl FnMut(u64),
-) -> Result<io::Result<()>, StreamError> {
-    match send_pass(vec![TreeSender::new(directory)], true, stream, progress).await? {
-        Ok(_) => stream.send(&TransferReply::PassDone).await.map(Ok),
-        Err(error) => Ok(Err(error)),
-    }
-}
-
-/// Sends one pass of each tree, and returns the senders for the next one.
-async fn send_pass(
-    mut senders: Vec<TreeSender>,
-    is_final: bool,
-    stream: &mut Stream,
-    mut progress: impl FnMut(u64),
-) -> Result<io::Result<Vec<TreeSender>>, StreamError> {
-    let (queue, mut queue_receiver) = mpsc::channel(QUEUE_LENGTH);
-    let read_task = spawn_blocking(move || {
-        let mut writer = ChunkWriter { queue, chunk: Vec::new(), bytes_done: 0, reported_at: Instant::now() };
-        senders.iter_mut().try_for_each(|sender| sender.pass(&mut writer, is_final))?;
-        writer.report_progress().map(|()| senders)
-    });
-
-    while let Some(item) = queue_receiver.recv().await {
-        match item {
-            Item::Bytes(bytes) => stream.send_bytes(&bytes).await?,
-            Item::Message(reply) => {
-                if let TransferReply::Progress { done } = &reply {
-                    progress(*done);
-                }
-                stream.send(&reply).await?;
-            }
-        }
-    }
-
-    Ok(read_task.await.unwrap_or_else(|error| Err(io::Error::other(error))))
 }
 
 async fn check_unmounted(docker: &Docker, locations: &[Location]) -> Result<(), docker::Error> {
     for location in locations {
-        docker.check_unmounted(location).await?;
+        docker.api().check_unmounted(location).await?;
     }
     Ok(())
 }
@@ -271,7 +217,7 @@ async fn receive(
         let mut reader = ChunkReader { queue_receiver, chunk: Bytes::new() };
         loop {
             let result = directories.iter().try_for_each(|(volume, directory)| {
-                let result = receive::receive_pass(directory, &mut reader);
+                let result = receive_pass(directory, &mut reader);
                 result.map_err(|error| io::Error::new(error.kind(), format!("cannot write {volume}: {error}")))
             });
             let is_last = result.is_err() || directories.is_empty();
@@ -302,53 +248,6 @@ async fn receive(
     tokio::select! {
         result = forward_chunks => result,
         result = report_passes => result,
-    }
-}
-
-/// The sending thread's end of the queue.
-struct ChunkWriter {
-    queue: mpsc::Sender<Item<TransferReply>>,
-    chunk: Vec<u8>,
-    bytes_done: u64,
-    reported_at: Instant,
-}
-
-impl ChunkWriter {
-    fn push(&self, item: Item<TransferReply>) -> io::Result<()> {
-        self.queue.blocking_send(item).map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-
-    fn report_progress(&mut self) -> io::Result<()> {
-        // The receiver verifies unchanged blocks while the next ones are read, so their short frames must not wait.
-        self.flush()?;
-        self.reported_at = Instant::now();
-        self.push(Item::Message(TransferReply::Progress { done: self.bytes_done }))
-    }
-}
-
-impl Write for ChunkWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.chunk.len() == RAW_LENGTH_MAX {
-            self.flush()?;
-        }
-        let length = bytes.len().min(RAW_LENGTH_MAX - self.chunk.len());
-        self.chunk.extend_from_slice(&bytes[..length]);
-        Ok(length)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        if self.chunk.is_empty() {
-            return Ok(());
-        }
-        let chunk = std::mem::replace(&mut self.chunk, Vec::with_capacity(RAW_LENGTH_MAX));
-        self.push(Item::Bytes(chunk.into()))
-    }
-}
-
-impl Sink for ChunkWriter {
-    fn advance(&mut self, bytes: u64) -> io::Result<()> {
-        self.bytes_done += bytes;
-        if self.reported_at.elapsed() >= PROGRESS_INTERVAL { self.report_progress() } else { Ok(()) }
     }
 }
 

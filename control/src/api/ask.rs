@@ -1,8 +1,6 @@
 //! Natural-language questions. [`orca_diagnose::ask`] computes findings from the data that the caller may read. If a
 //! language model is configured, it summarizes them.
 
-pub mod llm;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,10 +17,12 @@ use orca_wire::message::client::{
 };
 use tokio::time::timeout;
 
-use self::llm::{Message, Model, ModelError};
-use super::{ApiResult, Core, doctor, health, invalid, logs, stale};
+use super::{doctor, health, logs};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
+use crate::core::{ApiResult, Core, stale};
+use crate::llm::{Message, Model, ModelError};
+use crate::refusal::invalid;
 
 /// The number and maximum age of the log lines examined for a service.
 const LOG_LINES: u32 = 200;

@@ -1,7 +1,6 @@
 //! Backup requests. Creating a backup requires permission to operate the service, and restoring one requires permission
 //! to remove it. Only administrators can access the repository key.
 
-pub(crate) mod coordinator;
 pub mod snapshot;
 
 use std::sync::Arc;
@@ -17,17 +16,18 @@ use orca_wire::message::volume::RestoreTarget;
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
-pub use self::coordinator::state::{fetch as state, unseal_key};
-use self::coordinator::{ProgressSender, RepositoryListing};
-use super::{ApiResult, Core, Items, STREAM_QUEUE, conflict, invalid};
 use crate::auth::{Caller, Object, Verb};
+pub use crate::backup::state::{fetch as state, unseal_key};
+use crate::backup::{self, ProgressSender, RepositoryListing};
+use crate::core::{ApiResult, Core, Items, STREAM_QUEUE};
+use crate::refusal::{conflict, invalid};
 
 /// Shorter passwords are too easy to guess.
 const KEY_LENGTH_MIN: usize = 8;
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, Object::from(caller.project.as_ref()))?;
-    let RepositoryListing { snapshots, states, unread } = match coordinator::list(core).await {
+    let RepositoryListing { snapshots, states, unread } = match backup::list(core).await {
         Ok(listing) => listing,
         // The backups recorded in the cluster state are still worth showing.
         Err(refused) => RepositoryListing { unread: vec![refused.message], ..RepositoryListing::default() },
@@ -65,8 +65,8 @@ pub fn create(
     let (progress, items) = mpsc::channel(STREAM_QUEUE);
     let core = core.clone();
     tokio::spawn(async move {
-        let scope = coordinator::create::BackupScope { only: service.as_ref(), exclude: &exclude, is_retry: false };
-        send_error(&progress, coordinator::create::create(&core, scope, &progress).await).await;
+        let scope = backup::create::BackupScope { only: service.as_ref(), exclude: &exclude, is_retry: false };
+        send_error(&progress, backup::create::create(&core, scope, &progress).await).await;
     });
     Ok(items)
 }
@@ -76,9 +76,9 @@ pub fn drill(core: &Arc<Core>, caller: &Caller, service: Option<ServiceName>) ->
 
     let (progress, items) = mpsc::channel(STREAM_QUEUE);
     let core = core.clone();
-    tokio::spawn(async move {
-        send_error(&progress, coordinator::drill::drill(&core, service.as_ref(), &progress).await).await
-    });
+    tokio::spawn(
+        async move { send_error(&progress, backup::drill::drill(&core, service.as_ref(), &progress).await).await },
+    );
     Ok(items)
 }
 
@@ -102,10 +102,10 @@ pub fn restore(
                 check_newest_is_own(&core, &service).await?;
             }
             let node = match target {
-                Some(_) => super::volume::restore_node(&core, &service, target).await?,
-                None => coordinator::state::recovery_node(&core, &service, snapshot.as_deref()).await?,
+                Some(_) => crate::volume::restore_node(&core, &service, target).await?,
+                None => backup::state::recovery_node(&core, &service, snapshot.as_deref()).await?,
             };
-            coordinator::restore::restore(&core, &caller, &service, snapshot, node, &progress).await
+            backup::restore::restore(&core, &caller, &service, snapshot, node, &progress).await
         };
         send_error(&progress, restored.await).await;
     });
@@ -119,7 +119,7 @@ async fn check_newest_is_own(core: &Core, service: &ServiceName) -> Result<(), R
         return Ok(());
     }
 
-    let snapshots = coordinator::list(core).await?.snapshots;
+    let snapshots = backup::list(core).await?.snapshots;
     let newest_is_own = state.volumes_of(service).into_iter().all(|volume| {
         let newest = snapshots.iter().filter(|snapshot| snapshot.volume == volume).max_by_key(|snapshot| snapshot.at);
         newest.is_some_and(|snapshot| state.is_own_backup(snapshot))
@@ -130,7 +130,10 @@ async fn check_newest_is_own(core: &Core, service: &ServiceName) -> Result<(), R
 
     let message =
         format!("{service} has no backup of its own; backups of an earlier project with the same name are not used");
-    Err(super::not_found(message, Some("a token without a project limit can select any backup with `--snapshot ID`")))
+    Err(crate::refusal::not_found(
+        message,
+        Some("a token without a project limit can select any backup with `--snapshot ID`"),
+    ))
 }
 
 /// Sends the error, if any, after the last step. The client may have disconnected.
@@ -158,13 +161,13 @@ pub async fn key(core: &Core, caller: &Caller, new_key: Option<Opaque>) -> ApiRe
         let _lock = core.backups.try_lock().map_err(|_| {
             conflict("the key was not changed: a backup, drill or restore is in progress".to_owned(), hint)
         })?;
-        coordinator::set_current_operation(core, "a change of the repository key".to_owned());
-        coordinator::check_password(core, &key).await?;
-        coordinator::set_password(core, Some(key)).await?;
+        backup::set_current_operation(core, "a change of the repository key".to_owned());
+        backup::check_password(core, &key).await?;
+        backup::set_password(core, Some(key)).await?;
     }
 
     let state = core.read().await?;
-    let Some(key) = coordinator::password(core, &state)? else {
+    let Some(key) = backup::password(core, &state)? else {
         return Ok(Response::BackupKey { repository: None, key: None });
     };
 

@@ -38,10 +38,12 @@ use tokio::time::timeout;
 
 pub use self::checkout::{Checkout, CommitSelector};
 use self::node::Candidate;
-use super::git::Tree;
-use super::{Core, conflict, failed, image, invalid, new_refusal, secret, version};
+use super::{image, secret};
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::steady;
+use crate::core::{Core, version};
+use crate::git::Tree;
+use crate::refusal::{conflict, failed, invalid, new_refusal};
 
 /// How long a new leader waits for the nodes' first reports.
 const REPORTS_WAIT_MAX: Duration = Duration::from_secs(10);

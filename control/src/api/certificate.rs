@@ -18,11 +18,12 @@ use orca_wire::message::client::{Refused, Response};
 use tracing::warn;
 use zeroize::Zeroizing;
 
-use super::{ApiResult, Core, conflict, invalid, not_found};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::now;
+use crate::core::{ApiResult, Core};
 use crate::pki::chain::{Chain, ChainError};
 use crate::pki::vault::SealContext;
+use crate::refusal::{conflict, invalid, not_found};
 
 /// Secrets that are about to be set.
 pub type PendingSecrets<'a> = BTreeMap<&'a SecretName, &'a str>;

@@ -22,18 +22,18 @@ use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tracing::warn;
 
 use super::volume::{guard, image_warnings};
-use super::{
-    ApiResult, Core, blob_refusal, build, certificate, failed, image, invalid, not_found, refused, secret, version,
-};
+use super::{build, certificate, image, secret};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
+use crate::core::{ApiResult, Core, version};
+use crate::refusal::{blob_refusal, failed, invalid, not_found, refused};
 use crate::store::blob::{Upload, referenced_modules};
 
 /// Maximum digests per query: more than the number of modules in any project.
 const DIGESTS_MAX: usize = 1_000;
 
 /// Maximum retries against a newer state for a deploy that is bound to the state it was authorized in.
-pub(super) const CONFLICT_ATTEMPTS_MAX: u32 = 20;
+pub(crate) const CONFLICT_ATTEMPTS_MAX: u32 = 20;
 
 pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     core.authorise(caller, Verb::Plan, Object::Project(&deploy.project.name))?;

@@ -16,12 +16,12 @@ use orca_wire::message::build::BuildRpc;
 use orca_wire::message::client::{Request, Response};
 use tokio::time::timeout;
 
-use super::forward::{check_quorum, query};
 use super::health::evaluate;
-use super::stale::RESTORE_QUORUM;
-use super::{ApiResult, Core};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
+use crate::core::leader_client::{check_quorum, query};
+use crate::core::stale::RESTORE_QUORUM;
+use crate::core::{ApiResult, Core};
 use crate::leader::Overview;
 use crate::pki::vault::Origin;
 use crate::raft::{LeaderLocation, Member, health};

@@ -16,8 +16,10 @@ use orca_wire::message::agent::{AgentRpc, ExecInput, ExecOutput, ExecRpc};
 use orca_wire::message::client::{Connect, Exec, Reason, Refused, Response};
 use orca_wire::stream::StreamError;
 
-use super::{Core, deploy, failed, invalid, no_service, not_found};
+use super::deploy;
 use crate::auth::{Caller, Object, Verb};
+use crate::core::Core;
+use crate::refusal::{failed, invalid, no_service, not_found};
 
 /// Maximum characters of an executable's name quoted in an event.
 const QUOTED_MAX: usize = 200;

@@ -10,9 +10,10 @@ use orca_model::spec::edge::Tls;
 use orca_wire::message::client::Refused;
 use tokio::time::timeout;
 
-use super::{Core, certificate, stale};
+use super::certificate;
 use crate::auth::Caller;
 use crate::clock::steady;
+use crate::core::{Core, stale};
 use crate::leader::Overview;
 use crate::raft;
 

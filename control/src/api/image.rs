@@ -24,8 +24,9 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{Core, Items, failed, invalid, version};
 use crate::auth::{Caller, Object, Verb};
+use crate::core::{Core, Items, version};
+use crate::refusal::{failed, invalid};
 use crate::session::image::{Holder, relay};
 
 /// The timeout for nodes to resolve image names. An engine does so in milliseconds.

@@ -18,9 +18,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::warn;
 
-use super::{Core, Items, failed, invalid, no_service, not_found};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::now;
+use crate::core::{Core, Items};
+use crate::refusal::{failed, invalid, no_service, not_found};
 
 /// How long a live line is buffered for earlier lines from other replicas. Nodes are milliseconds apart.
 const REORDER_WINDOW: Duration = Duration::from_millis(150);

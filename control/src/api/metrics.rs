@@ -5,9 +5,10 @@ use std::sync::PoisonError;
 use orca_model::status::metrics::MetricSubject;
 use orca_wire::message::client::Response;
 
-use super::{ApiResult, Core, no_service, node};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
+use crate::core::{ApiResult, Core};
+use crate::refusal::no_service;
 
 pub async fn history(core: &Core, caller: &Caller, subject: MetricSubject) -> ApiResult {
     let object = match &subject {
@@ -22,7 +23,7 @@ pub async fn history(core: &Core, caller: &Caller, subject: MetricSubject) -> Ap
     let history = match &subject {
         MetricSubject::Cluster => recorder.cluster(view),
         MetricSubject::Service(service) => recorder.service(view, service).ok_or_else(|| no_service(service))?,
-        MetricSubject::Node(name) => recorder.node(view, node::find_node(view.state, name)?),
+        MetricSubject::Node(name) => recorder.node(view, crate::core::find_node(view.state, name)?),
     };
     Ok(Response::Metrics(Box::new(history)))
 }

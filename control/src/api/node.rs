@@ -11,22 +11,23 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use orca_model::command::{Command, Detail, NewNode, requirement};
-use orca_model::id::NodeId;
 use orca_model::secret::TokenId;
-use orca_model::state::{Availability, JoinToken, NodeRole, Role, State};
+use orca_model::state::{Availability, JoinToken, NodeRole, Role};
 use orca_model::time::Timestamp;
 use orca_wire::cause::chain;
 use orca_wire::identity::Token;
 use orca_wire::message::agent::{AgentRpc, DataPlaneSwitched};
-use orca_wire::message::client::{Join, Joined, Reason, Refused, Response};
+use orca_wire::message::client::{Join, Joined, Reason, Response};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use tracing::info;
 
-use super::{ApiResult, Core, failed, invalid, new_refusal, not_found};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
+use crate::core::find_node;
+use crate::core::{ApiResult, Core};
 use crate::pki::cluster_ca::open_authority;
+use crate::refusal::{failed, invalid, new_refusal};
 use crate::session::servers_of;
 
 /// Maximum clock skew between a machine and this server. Certificates and schedules depend on the clock.
@@ -44,7 +45,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
     core.wait_for_leadership().await?;
     let state = core.read().await?;
     let Join { name, address, role, witness, key, sealing_key, version, clock } = join;
-    super::version::require(core, requirement::witness(witness)).await?;
+    crate::core::version::require(core, requirement::witness(witness)).await?;
     let role = if witness { Some(NodeRole::Server) } else { role };
 
     let server_clock = now();
@@ -211,12 +212,4 @@ pub async fn remove(core: &Core, caller: &Caller, node: &str) -> ApiResult {
     core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
     let node = find_node(&*core.read().await?, node)?;
     Ok(core.propose(caller, Command::RemoveNode { node }).await?.response())
-}
-
-/// Finds a node by name, or else by ID.
-pub fn find_node(state: &State, text: &str) -> Result<NodeId, Refused> {
-    let by_name = state.nodes.iter().find(|(_, node)| node.name == text).map(|(id, _)| *id);
-    let by_id = || text.parse().ok().filter(|id| state.nodes.contains_key(id));
-    let hint = Some("`orca nodes` lists all nodes");
-    by_name.or_else(by_id).ok_or_else(|| not_found(format!("there is no node {text}"), hint))
 }

@@ -6,8 +6,8 @@ use orca_model::diagnosis::finding::Finding;
 use orca_model::event::DeliveryCursors;
 use orca_wire::message::client::Response;
 
-use super::{ApiResult, Core};
 use crate::auth::{Caller, Object, Verb};
+use crate::core::{ApiResult, Core};
 use crate::notify::Notifier;
 
 /// Sends a test message to every notification channel. A success clears the channel's earlier failures from the diagnosis.

@@ -23,11 +23,13 @@ use orca_model::time::Timestamp;
 use orca_wire::message::client::{PreviewInfo, PreviewRequest, Reason, Refused, Response};
 use tokio::time::timeout;
 
+use super::certificate;
 use super::deploy::{CONFLICT_ATTEMPTS_MAX, authorise_put, caller_scope, resolve_node_images};
 use super::volume::copy::Copies;
-use super::{ApiResult, Core, certificate, conflict, failed, refused, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
+use crate::core::{ApiResult, Core, version};
+use crate::refusal::{conflict, failed, refused};
 
 /// How long a new preview waits for the containers and volumes of its predecessor to be deleted.
 const REMOVAL_MAX: Duration = Duration::from_secs(120);

@@ -10,12 +10,12 @@ use orca_model::state::{SecretRecord, State};
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Refused, Response, SecretInfo, SetSecret};
 
-use super::{
-    ApiResult, Changed, Core, TRIES_MAX, actor_name, certificate, conflict, failed, invalid, refused, version,
-};
+use super::certificate;
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
+use crate::core::{ApiResult, Changed, Core, TRIES_MAX, actor_name, version};
 use crate::pki::vault::{SealContext, Secret, Vault, VaultError};
+use crate::refusal::{conflict, failed, invalid, refused};
 
 /// Maximum secrets per request. `import` splits a large file into several requests.
 const SECRETS_MAX: usize = 500;
@@ -62,7 +62,7 @@ async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)
 }
 
 /// A secret in the settings scope is part of the settings: its value can be the address that events are sent to.
-pub(super) fn authorise_change(core: &Core, caller: &Caller, name: &SecretName) -> Result<(), Refused> {
+pub(crate) fn authorise_change(core: &Core, caller: &Caller, name: &SecretName) -> Result<(), Refused> {
     let verb = if name.is_in_settings() { Verb::ChangeSettings } else { Verb::ChangeSecrets };
     core.authorise(caller, verb, Object::from(name.project()))
 }
@@ -87,13 +87,13 @@ async fn set_one(core: &Core, caller: &Caller, name: SecretName, secret: &Secret
 }
 
 /// Whether the secret that a project reads under this name is set, and its value is not valid in this part of a URL.
-pub(super) fn breaks_url(core: &Core, state: &State, project: &Label, name: &str, part: UrlPart) -> bool {
+pub(crate) fn breaks_url(core: &Core, state: &State, project: &Label, name: &str, part: UrlPart) -> bool {
     let value = state.secret(project, name).and_then(|(name, _)| open(core, state, &name));
     value.is_some_and(|value| !part.accepts(value.expose()))
 }
 
 /// The value of the secret that this name resolves to in a project, for a build.
-pub(super) fn of_project(core: &Core, state: &State, project: &Label, name: &str) -> Result<Secret, Refused> {
+pub(crate) fn of_project(core: &Core, state: &State, project: &Label, name: &str) -> Result<Secret, Refused> {
     let Some((secret, _)) = state.secret(project, name) else {
         let hint = format!("orca secrets set {name} --project {project}");
         return Err(invalid(format!("the build needs the secret {name}, which is not set"), Some(&hint)));
@@ -108,7 +108,7 @@ fn open(core: &Core, state: &State, name: &SecretName) -> Option<Secret> {
 }
 
 /// The scope's data key for new values. Creates one if there is none or the latest is due for replacement.
-pub(super) async fn data_key(core: &Core, caller: &Caller, scope: Scope) -> Result<SealedDataKey, Refused> {
+pub(crate) async fn data_key(core: &Core, caller: &Caller, scope: Scope) -> Result<SealedDataKey, Refused> {
     let state = core.raft.state();
     let now = now();
     if let Some(key) = state.sealing_key(&scope, now) {
@@ -221,7 +221,7 @@ fn next_rotation_command(state: &State, vault: &Vault, scope: &Scope) -> Result<
     })
 }
 
-pub(super) fn vault_refusal(error: VaultError) -> Refused {
+pub(crate) fn vault_refusal(error: VaultError) -> Refused {
     match error {
         VaultError::TooLong(_) => invalid(error.to_string(), None),
         VaultError::WrongUnsealKey { .. }

@@ -15,11 +15,13 @@ use orca_model::spec::{Settings, change, check};
 use orca_wire::message::client::{Reason, Response};
 use tokio::time::timeout;
 
+use super::deploy;
 use super::volume::guard;
-use super::{ApiResult, Core, deploy, invalid, new_refusal, refused, version};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
+use crate::core::{ApiResult, Core, version};
 use crate::leader::Overview;
+use crate::refusal::{invalid, new_refusal, refused};
 
 /// How long the nodes have to confirm a change of maintenance mode. Clients wait longer for a response.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);

@@ -19,11 +19,13 @@ use orca_wire::message::client::{Progress, Refused, Response, RevisionInfo};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::{ApiResult, Core, Items, STREAM_QUEUE, actor_name, health, invalid, no_service, stale};
+use super::health;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::{now, steady};
+use crate::core::{ApiResult, Core, Items, STREAM_QUEUE, actor_name, stale};
 use crate::leader::Overview;
 use crate::raft::RaftId;
+use crate::refusal::{invalid, no_service};
 
 /// The pause between scans of a watch, per watched service. When hundreds are rolling out, changes are continuous.
 const SCAN_DELAY_PER_SERVICE: Duration = Duration::from_micros(100);

@@ -8,9 +8,10 @@ use orca_model::state::Token as TokenRecord;
 use orca_wire::identity::Token;
 use orca_wire::message::client::{CreateToken, Response, TokenInfo};
 
-use super::{ApiResult, Core, conflict, invalid, refused};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::now;
+use crate::core::{ApiResult, Core};
+use crate::refusal::{conflict, invalid, refused};
 use crate::session::servers_of;
 
 pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> ApiResult {

@@ -16,8 +16,8 @@ use orca_wire::message::update::{UpdateEvent, UpdateRequest, UpdateResponse, Upd
 use orca_wire::stream::RelayError;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{ApiResult, Core, node, version};
 use crate::auth::{Caller, Object, Verb};
+use crate::core::{ApiResult, Core, version};
 use crate::raft::Metrics;
 
 /// This is shorter than the CLI's timeout, so that the CLI can distinguish an unreachable node from an unreachable server.
@@ -38,7 +38,7 @@ pub async fn handle(core: &Core, caller: &Caller, request: UpdateRequest, client
         UpdateRequest::Node { node, rpc } => (node, rpc),
         UpdateRequest::Record(event) => return record_event(core, caller, event).await,
     };
-    let id = node::find_node(&*core.read().await?, &name)?;
+    let id = crate::core::find_node(&*core.read().await?, &name)?;
 
     let deadline = if is_upload { UPLOAD_TIMEOUT } else { RESPONSE_TIMEOUT };
     let mut response = match timeout(deadline, relay(core, id, rpc, is_upload.then_some(client))).await {

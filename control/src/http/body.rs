@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::problem::{Problem, json, origin};
 use super::{Origin, Timeouts};
-use crate::api::invalid;
+use crate::refusal::invalid;
 
 pub const JSON: &str = "application/json";
 pub const LINES: &str = "application/x-ndjson";

@@ -26,9 +26,9 @@ use super::handler::is_json;
 use super::problem::{Authenticated, Problem, origin};
 use super::webhook::{SignedDelivery, verify_delivery};
 use super::{LIMITS, Origin, Timeouts, routes, serve_connection};
-use crate::api::Core;
-use crate::api::forward::{leader_lost, leader_unreachable};
-use crate::api::version::older_leader;
+use crate::core::Core;
+use crate::core::leader_client::{leader_lost, leader_unreachable};
+use crate::core::version::older_leader;
 use crate::listener::limits::Slots;
 use crate::raft::{LeaderLocation, Member};
 

@@ -35,19 +35,18 @@ use serde_json::Value;
 
 use super::body::{BodyStream, BufferedBody, JSON, JsonBody, LINES, TEXT};
 use super::problem::{Authenticated, PathParams, Problem, QueryParams, json};
-use crate::api;
 use crate::api::status::events;
-use crate::api::{
-    Core, Items, ask, certificate, deploy, doctor, invalid, logs, node, notify, preview, secret, service, status,
-    token, webhook,
-};
+use crate::api::{ask, certificate, deploy, doctor, logs, node, notify, preview, secret, service, status, token};
 use crate::auth::{Object as Subject, Verb};
+use crate::core::{Core, Items};
 use crate::http::metrics;
+use crate::refusal::invalid;
+use crate::webhook;
 
 type JsonResult = Result<Json<Value>, Problem>;
 
 /// Responds with a message's content, without the variant's tag, because the route determines the response type.
-fn json_response(result: api::ApiResult) -> JsonResult {
+fn json_response(result: crate::core::ApiResult) -> JsonResult {
     let message = match result? {
         Message::Refused(refused) => return Err(refused.into()),
         message => message,
@@ -55,7 +54,7 @@ fn json_response(result: api::ApiResult) -> JsonResult {
     // `to_value` would compile the serializers of all responses again for its own format.
     let value = serde_json::to_vec(&message)
         .and_then(|text| serde_json::from_slice::<Value>(&text))
-        .map_err(|error| api::failed(format!("cannot encode the response as JSON: {error}")))?;
+        .map_err(|error| crate::refusal::failed(format!("cannot encode the response as JSON: {error}")))?;
     Ok(Json(match value {
         Value::Object(tagged) => tagged.into_iter().next().map_or(Value::Null, |(_, content)| content),
         other => other,
@@ -536,7 +535,7 @@ pub async fn put_module(
 
     let mut upload = deploy::receive_module(&core, &caller, &digest, size).await?;
     while let Some(bytes) = body.next().await? {
-        upload.push(&bytes).await.map_err(api::blob_refusal)?;
+        upload.push(&bytes).await.map_err(crate::refusal::blob_refusal)?;
     }
     json_response(deploy::store_module(&core, upload).await)
 }

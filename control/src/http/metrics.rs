@@ -16,8 +16,8 @@ use orca_model::report::traffic::{Counters, bucket_of};
 use orca_model::state::PlacementState;
 use serde::Serialize;
 
-use crate::api::Core;
 use crate::api::health::evaluate;
+use crate::core::Core;
 use crate::leader::Overview;
 use crate::raft;
 

@@ -21,11 +21,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Origin;
-use crate::api::{Core, invalid, unauthenticated};
 use crate::auth::{self, Caller, Unauthenticated};
 use crate::clock::now;
+use crate::core::Core;
 use crate::listener::ApiListener;
 use crate::listener::limits::LimitExceeded;
+use crate::refusal::{invalid, unauthenticated};
 
 /// The `Retry-After` value for a request that exceeded a connection limit.
 const RETRY_SECS: u32 = 1;
@@ -221,11 +222,11 @@ fn is_loopback_host(host: &str) -> bool {
 
 pub async fn control_unavailable(State(listener): State<ApiListener>) -> Problem {
     let reason = listener.unavailable_reason().unwrap_or_else(|| "the control plane is starting; try again".to_owned());
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, crate::api::failed(reason))
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, crate::refusal::failed(reason))
 }
 
 pub async fn route_not_found() -> Problem {
-    crate::api::not_found("this path does not exist".to_owned(), Some(OPENAPI_HINT)).into()
+    crate::refusal::not_found("this path does not exist".to_owned(), Some(OPENAPI_HINT)).into()
 }
 
 /// Axum lists the supported methods in the `Allow` header.
@@ -237,7 +238,7 @@ pub async fn method_not_allowed(method: Method) -> Problem {
 /// The connection that a request came on.
 pub fn origin(parts: &Parts) -> Result<&Origin, Problem> {
     let missing_origin =
-        || crate::api::failed("the request has no source address; this is a bug in Orca".to_owned()).into();
+        || crate::refusal::failed("the request has no source address; this is a bug in Orca".to_owned()).into();
     parts.extensions.get().ok_or_else(missing_origin)
 }
 

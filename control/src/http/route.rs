@@ -15,7 +15,7 @@ use axum::routing::{self, MethodRouter};
 use super::body::{JSON, LINES, TEXT};
 use super::handler::{job, storage};
 use super::{handler, webhook};
-use crate::api::Core;
+use crate::core::Core;
 
 /// One method on one path. Types are written as `string`, `integer`, `boolean`, `any`, the name of a schema, or `[type]`
 /// for an array.

@@ -22,8 +22,9 @@ use tokio::time::timeout;
 
 use super::body::read_body;
 use super::problem::{Problem, origin};
-use crate::api::{Core, webhook};
 use crate::clock::now;
+use crate::core::Core;
+use crate::webhook;
 
 /// Permits for buffering bodies longer than [`BODY_BYTES_USUAL`], 100 MiB in total. Further deliveries wait, because a
 /// Git host does not resend them.
@@ -103,7 +104,7 @@ impl FromRequest<Arc<Core>> for SignedDelivery {
     type Rejection = Problem;
 
     async fn from_request(request: Request, core: &Arc<Core>) -> Result<SignedDelivery, Problem> {
-        let not_found = |_| Problem::from(crate::api::not_found("this webhook does not exist".to_owned(), None));
+        let not_found = |_| Problem::from(crate::refusal::not_found("this webhook does not exist".to_owned(), None));
         verify_delivery(core, request).await?.map_err(not_found)
     }
 }
@@ -119,14 +120,14 @@ pub async fn deliver(
         let accepted = match payload::parse(header_value, &body) {
             Ok(event) => webhook::deliver_pull_request(&core, source, &id, event).await?,
             Err(PayloadError::Ignored(reason)) => Err(reason),
-            Err(PayloadError::Invalid(reason)) => return Err(crate::api::invalid(reason.to_string(), None).into()),
+            Err(PayloadError::Invalid(reason)) => return Err(crate::refusal::invalid(reason.to_string(), None).into()),
         };
         return Ok(delivery_response(accepted));
     }
 
     let notification = match delivery::parse(header_value, &body) {
         Ok(notification) => notification,
-        Err(error @ NotAPush::Form(_)) => return Err(crate::api::invalid(error.to_string(), None).into()),
+        Err(error @ NotAPush::Form(_)) => return Err(crate::refusal::invalid(error.to_string(), None).into()),
         Err(other) => return Ok(delivery_response(Err(other))),
     };
     let delivery = delivery::id(header_value);

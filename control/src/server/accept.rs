@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tracing::{debug, error, warn};
 
-use crate::api::{self, Core};
+use crate::core::Core;
 use crate::http;
 use crate::listener::limits::{ConnectionLimits, Slots};
 use crate::server::peer_plane;
@@ -80,7 +80,7 @@ pub(super) async fn accept(
 
 /// Serves a connection authenticated by a token or a token's certificate, for as long as it has a slot.
 async fn serve_client(core: Arc<Core>, slots: Slots, connection: Connection) {
-    let Some(token) = api::connection_token(&connection).cloned() else {
+    let Some(token) = crate::client_plane::connection_token(&connection).cloned() else {
         // The endpoint admits no other callers to this plane.
         connection.close("a user certificate or a token is required");
         return;
@@ -96,7 +96,7 @@ async fn serve_client(core: Arc<Core>, slots: Slots, connection: Connection) {
     };
 
     tokio::select! {
-        () = api::serve(core, token, connection.clone()) => {}
+        () = crate::client_plane::serve(core, token, connection.clone()) => {}
         () = slot.evicted() => {
             connection.close("all connections were in use, so this one was closed because its token had the most; \
                               try again");

@@ -8,7 +8,7 @@ use orca_wire::{Connection, Peer, Stream};
 use tracing::debug;
 
 use crate::api::deploy::replication;
-use crate::api::forward;
+use crate::client_plane::forward;
 use crate::http;
 use crate::raft::peers::receive;
 use crate::raft::{Raft, RaftId};

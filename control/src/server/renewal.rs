@@ -9,9 +9,9 @@ use orca_wire::identity::{Authority, Identity, KeyRequest};
 use orca_wire::{Endpoint, Peer};
 use tracing::{info, warn};
 
-use crate::api::Core;
 use crate::clock::now;
 use crate::config::Layout;
+use crate::core::Core;
 use crate::error::StartError;
 use crate::listener::ApiListener;
 use crate::pki::cluster_ca::{CaError, open_authority};

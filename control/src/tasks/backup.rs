@@ -11,12 +11,12 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::api::Core;
-use crate::api::backup::coordinator::create::{BackupScope, create};
-use crate::api::backup::coordinator::drill::drill;
-use crate::api::backup::coordinator::restore::resume;
-use crate::api::backup::coordinator::{ProgressSender, RETRY_PAUSE, batches, record_update};
+use crate::backup::create::{BackupScope, create};
+use crate::backup::drill::drill;
+use crate::backup::restore::resume;
+use crate::backup::{ProgressSender, RETRY_PAUSE, batches, record_update};
 use crate::clock::now;
+use crate::core::Core;
 
 /// The longest sleep, which limits how long a change of the system clock goes unnoticed.
 const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);

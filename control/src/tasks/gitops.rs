@@ -13,10 +13,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, error};
 
-use crate::api::Core;
-use crate::api::git::directory;
-use crate::api::webhook::sync::{poll, push};
 use crate::clock::steady;
+use crate::core::Core;
+use crate::git::directory;
+use crate::webhook::sync::{poll, push};
 
 /// Runs whenever this node is the leader, until dropped.
 pub async fn run(core: Arc<Core>) -> Infallible {

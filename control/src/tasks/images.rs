@@ -19,9 +19,9 @@ use orca_wire::cause::chain;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
-use crate::api::Core;
 use crate::api::image::{remove_unused, replicate};
 use crate::clock::steady;
+use crate::core::Core;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60 * 60);

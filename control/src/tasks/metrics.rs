@@ -6,8 +6,8 @@ use std::sync::{Arc, PoisonError};
 use orca_cluster::metrics::MetricRecorder;
 use tokio::time::sleep;
 
-use crate::api::Core;
 use crate::clock::steady;
+use crate::core::Core;
 
 /// Runs whenever this node is the leader, until dropped. The history outlives a term.
 pub async fn run(core: Arc<Core>) -> Infallible {

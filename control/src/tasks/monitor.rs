@@ -19,11 +19,11 @@ use orca_wire::cause::chain;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::api::Core;
-use crate::api::ask::llm::{Message, Model, ModelError};
 use crate::api::health::evaluate;
-use crate::api::stale::RESTORE_QUORUM;
 use crate::clock::{now, steady};
+use crate::core::Core;
+use crate::core::stale::RESTORE_QUORUM;
+use crate::llm::{Message, Model, ModelError};
 use crate::notify::{Notifier, new_client};
 use crate::raft;
 

@@ -1,7 +1,6 @@
 //! `install-service`: runs Orca on this machine as a systemd unit. Running it again updates the unit and keeps its
 //! settings. With `--leader`, the machine joins a cluster first.
 
-pub mod arguments;
 pub mod check;
 mod firewall;
 mod installed;
@@ -26,22 +25,23 @@ use orca_model::route::Tables;
 use rustix::process::geteuid;
 use serde::Serialize;
 
-use self::arguments::InstallArgs;
 use self::firewall::Rule;
 use self::installed::{InstalledUnit, UnitProcess};
 use self::settings::MergedSettings;
 use self::unit::Unit;
 use self::user::User;
-use super::done;
-use super::node::join;
-use super::project::up;
-use crate::context::{ClientEnvironment, ClusterTarget};
-use crate::daemon::arguments::ServerArgs;
+use super::join::{self, JoinAs};
+use super::up;
 use crate::daemon::{agent_identity, data_dir};
-use crate::exit::Failure;
-use crate::output::Output;
-use crate::output::text::{Text, TextStyle};
-use crate::shell;
+use orca_client::commands::done;
+use orca_client::context::{ClientEnvironment, ClusterTarget};
+use orca_client::exit::Failure;
+use orca_client::host::InstallArgs;
+use orca_client::host::ServerArgs;
+use orca_client::options::node_role;
+use orca_client::output::Output;
+use orca_client::output::text::{Text, TextStyle};
+use orca_client::shell;
 
 /// Exists while systemd is the service manager: sd_booted(3).
 const SYSTEMD: &str = "/run/systemd/system";
@@ -119,7 +119,7 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
     let firewall_missing = missing_rules(&needs, output);
     let mut cluster = None;
     if let Some((leader, token)) = joins.zip(token) {
-        let enrolment = Box::pin(join::enrol(leader, &token, args.join_as(), &server)).await?;
+        let enrolment = Box::pin(join::enrol(leader, &token, join_as(&args), &server)).await?;
         if let Some(warning) = &enrolment.warning {
             output.warn(warning);
         }
@@ -351,4 +351,8 @@ fn show(report: &InstallReport, is_new: bool, output: &Output) {
         None => format!("{unit} is already running; nothing has changed"),
     };
     output.notice(&Text::of(TextStyle::Dim, next));
+}
+
+fn join_as(args: &InstallArgs) -> JoinAs {
+    if args.witness { JoinAs::Witness } else { JoinAs::Worker(node_role(args.as_server, args.agent)) }
 }

@@ -4,13 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
 use orca_agent::{Mesh, MeshConfig};
 
-use crate::daemon::arguments::ServerArgs;
-use crate::exit::Failure;
-
-/// The default HTTP port of the proxy.
-pub const PORT_PUBLIC: u16 = 80;
-/// The fallback for a process that is not allowed to bind [`PORT_PUBLIC`].
-pub const PORT_UNPRIVILEGED: u16 = 8080;
+use orca_client::exit::Failure;
+use orca_client::host::{ServerArgs, host_name};
 
 /// The known host names and addresses of this server.
 pub fn names(args: &ServerArgs, listen: SocketAddr) -> Vec<String> {
@@ -91,8 +86,4 @@ pub fn reachable(ip: IpAddr) -> IpAddr {
 pub fn advertised(listen: SocketAddr) -> String {
     let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(own_address);
     SocketAddr::new(ip.unwrap_or(listen.ip()), listen.port()).to_string()
-}
-
-pub fn host_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }

@@ -7,8 +7,8 @@ use orca_wire::identity::file as private;
 use zeroize::Zeroizing;
 
 use super::Server;
-use crate::context::{Credential, write_bootstrapped};
-use crate::output::Output;
+use orca_client::context::{Credential, write_bootstrapped};
+use orca_client::output::Output;
 
 /// Shows the admin token once, and names the key file to back up.
 pub fn introduce(server: &Server, info: &BootstrapInfo, output: &Output) {

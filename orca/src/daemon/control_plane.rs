@@ -18,12 +18,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::addresses::{advertised, api_address, host_name, names, reachable};
+use super::addresses::{advertised, api_address, names, reachable};
 use super::data_dir;
 use super::data_dir::unseal_source;
 use super::supervisor::{ControlPlaneState, Supervisor, not_started};
-use crate::daemon::arguments::ServerArgs;
-use crate::exit::Failure;
+use orca_client::exit::Failure;
+use orca_client::host::ServerArgs;
+use orca_client::host::host_name;
 
 /// Names a file with the root certificates to trust for the ACME server in `acme_directory`.
 const ACME_ROOT: &str = "ORCA_ACME_ROOT";

@@ -13,8 +13,8 @@ use orca_wire::identity::file as private;
 use tracing::warn;
 use zeroize::Zeroizing;
 
-use crate::daemon::arguments::ServerArgs;
-use crate::exit::{Exit, Failure};
+use orca_client::exit::{Exit, Failure};
+use orca_client::host::ServerArgs;
 
 /// Locks the data directory while this process uses it, because two agents would compete for the same containers. The
 /// lock is on the directory itself, so it works on a full disk.

@@ -4,7 +4,7 @@ use orca_dataplane::{FILES_PER_WORKER, Limits};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
 
-use crate::exit::Failure;
+use orca_client::exit::Failure;
 
 /// Files that may be open besides the proxy's connections: the store, the engine, the CLI.
 const FILES_RESERVED: u64 = 256;

@@ -16,10 +16,10 @@ use rustix::net::{Shutdown, shutdown, sockopt};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tracing::{info, warn};
 
-use super::addresses::{PORT_PUBLIC, PORT_UNPRIVILEGED};
-use crate::daemon::arguments::ServerArgs;
 use crate::daemon::handover::SOCKETS_EACH_MAX;
 use crate::daemon::systemd;
+use orca_client::host::ServerArgs;
+use orca_client::host::{PORT_PUBLIC, PORT_UNPRIVILEGED, default_https_address};
 
 /// The name of the sockets in the file descriptor store.
 const NAME: &str = "orca-listener";
@@ -71,7 +71,7 @@ pub fn open(
     }
 
     if https.is_empty()
-        && let Some(address) = addresses.https.or_else(|| https_beside(http.first()?.local_addr().ok()?))
+        && let Some(address) = addresses.https.or_else(|| default_https_address(http.first()?.local_addr().ok()?))
     {
         match sockets.claim(address, Families::All) {
             Ok(claimed) => https = claimed,
@@ -147,16 +147,6 @@ impl Sockets {
             let _ = shutdown(&socket, Shutdown::Both);
         }
     }
-}
-
-/// The default HTTPS address: port 443 if HTTP uses 80, and 8443 if HTTP uses 8080.
-pub fn https_beside(http: SocketAddr) -> Option<SocketAddr> {
-    let port = match http.port() {
-        PORT_PUBLIC => 443,
-        PORT_UNPRIVILEGED => 8443,
-        _ => return None,
-    };
-    Some(SocketAddr::new(http.ip(), port))
 }
 
 #[cfg(test)]

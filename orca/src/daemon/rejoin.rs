@@ -20,8 +20,8 @@ use orca_wire::{Access, Client, Connection, Endpoint, Peer, Plane};
 use tracing::{info, warn};
 
 use super::addresses::towards;
-use super::arguments::ServerArgs;
 use super::data_dir;
+use orca_client::host::ServerArgs;
 
 /// Enough for one attempt at each of five servers.
 const CONTACT_MAX: Duration = Duration::from_millis(4_500);

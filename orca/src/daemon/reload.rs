@@ -21,12 +21,12 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use super::addresses::check_mesh_port;
 use super::data_dir;
 use super::supervisor::ControlPlaneState;
-use crate::daemon::arguments::ServerArgs;
 use crate::daemon::handover::HandoverListener;
 use crate::daemon::systemd;
-use crate::exit::{Exit, Failure};
-use crate::options::GlobalOptions;
-use crate::output::Output;
+use orca_client::exit::{Exit, Failure};
+use orca_client::host::ServerArgs;
+use orca_client::options::GlobalOptions;
+use orca_client::output::Output;
 
 /// An internal argument, followed by MAINPID and a marker file that is created on success. The unit's next command removes
 /// the file, and so fails if the file on disk is some other program that exits with 0.

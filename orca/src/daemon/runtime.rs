@@ -9,8 +9,8 @@ use orca_model::report::module_memory::default_budget;
 use orca_model::resource::Memory;
 use tracing::warn;
 
-use crate::daemon::arguments::ServerArgs;
-use crate::exit::{Exit, Failure};
+use orca_client::exit::{Exit, Failure};
+use orca_client::host::ServerArgs;
 
 /// A runtime that can be dropped in an async context, because it does not wait for its threads.
 pub struct BackgroundRuntime(Option<tokio::runtime::Runtime>);

@@ -20,11 +20,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::signals::Signals;
 use super::{Server, data_dir};
 use crate::daemon::handover::PredecessorProcess;
 use crate::daemon::systemd;
-use crate::exit::Failure;
+use orca_client::exit::Failure;
+use orca_client::signals::Signals;
 
 /// The time limit for steps 1 and 2.
 const DRAIN_MAX: Duration = Duration::from_secs(10);
@@ -172,7 +172,7 @@ pub async fn stop_control(control_stop: &CancellationToken, control: JoinHandle<
 
 /// Waits for a graceful shutdown, until `max` elapses or another stop signal arrives.
 pub async fn stop_within(max: Duration, shutdown: impl Future<Output = ()>) {
-    let mut signals = Signals::new();
+    let mut signals = Signals::install();
     tokio::select! {
         result = timeout(max, shutdown) => {
             if result.is_err() {

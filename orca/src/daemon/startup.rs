@@ -32,10 +32,10 @@ use super::runtime::start_modules;
 use super::shutdown::stop_control;
 use super::supervisor::{ControlPlaneState, wait_for_open_attempt};
 use super::{Server, data_dir, listeners, memory, rejoin, reload, sealing};
-use crate::daemon::arguments::ServerArgs;
 use crate::daemon::handover::HandedOverSockets;
 use crate::daemon::{handover, systemd};
-use crate::exit::{Exit, Failure};
+use orca_client::exit::{Exit, Failure};
+use orca_client::host::ServerArgs;
 
 /// The drain time for requests that were accepted before the start failed.
 const FAILED_START_GRACE: Duration = Duration::from_secs(10);

@@ -14,9 +14,9 @@ use tracing::{info, warn};
 use super::Server;
 use super::data_dir::lock;
 use super::shutdown::{Drain, STOP_MAX, stop_control, stop_within};
-use super::signals::Signals;
 use crate::daemon::handover::{HandoverListener, Successor, SuccessorConnection};
 use crate::daemon::systemd;
+use orca_client::signals::Signals;
 
 /// How long both processes serve DNS queries. The successor starts when it has its first tables.
 const RESOLVER_OVERLAP: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ impl Server {
             ..
         } = self;
 
-        let mut signals = Signals::new();
+        let mut signals = Signals::install();
         // Containers can resolve services until the successor serves their queries.
         let resolver = agent.leave();
         let forwarded = resolver.forwarded();

@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-use crate::exit::{Exit, Failure};
+use orca_client::exit::{Exit, Failure};
 
 /// The delay before a failed control plane is reopened. It doubles up to the maximum below.
 const REOPEN_PAUSE: Duration = Duration::from_secs(1);

@@ -45,7 +45,7 @@ impl Docker {
 
         for image in self.list_images().await? {
             let Some(removal) = removal(&image, &self.config().cluster, &keep) else { continue };
-            let Some(inspected) = self.inspect_image(&image.id).await? else { continue };
+            let Some(inspected) = self.api().inspect_image(&image.id).await? else { continue };
             if changed_at(&inspected).is_some_and(|changed| now().since(changed) < cleanup.age_min) {
                 continue;
             }

@@ -1,52 +1,21 @@
-//! Inspects images, including incomplete ones.
+//! Reads the command line of an image, also of an incomplete one.
 //!
 //! The containerd store does not download a layer that it has already unpacked from another compression. Such an image
 //! runs, but its inspection has an empty `RootFS`, no architecture and no configuration.
 
 use std::collections::HashMap;
 
-use bollard::errors::Error as EngineError;
-use bollard::models::{ContainerCreateBody, HostConfig, ImageInspect};
+use bollard::models::{ContainerCreateBody, HostConfig};
 use bollard::query_parameters::{CreateContainerOptions, RemoveContainerOptionsBuilder};
 use orca_model::report::replica::Cause;
 use tracing::warn;
 
-use crate::docker::{Docker, RESPONSE_TIMEOUT, error};
+use crate::docker::{Docker, error};
 
 /// Marks a container that exists only to be inspected. Its value is the cluster's ID.
 const LABEL_INSPECTION: &str = "orca.inspection";
 
 impl Docker {
-    /// [`None`] if the image is missing or the name is invalid.
-    pub(in crate::docker) async fn inspect_image(&self, name: &str) -> Result<Option<ImageInspect>, Cause> {
-        match self.request_image(&self.client()?, name).await {
-            Ok(image) => Ok(Some(image)),
-            Err(error) if matches!(error::status(&error), Some(400 | 404)) => Ok(None),
-            Err(error) => Err(self.cause(error)),
-        }
-    }
-
-    /// Every inspection must use this function, because bollard rejects an empty `RootFS`.
-    pub(in crate::docker) async fn request_image(
-        &self,
-        client: &bollard::Docker,
-        name: &str,
-    ) -> Result<ImageInspect, EngineError> {
-        match client.inspect_image(name).await {
-            // The error does not contain the response.
-            Err(EngineError::JsonDataError { .. }) => {}
-            result => return result,
-        }
-
-        let mut image = self.get_json(&format!("/images/{name}/json"), RESPONSE_TIMEOUT).await?;
-        if !image["RootFS"]["Type"].is_string()
-            && let Some(fields) = image.as_object_mut()
-        {
-            fields.remove("RootFS");
-        }
-        serde_json::from_value(image).map_err(EngineError::from)
-    }
-
     /// The image's entry point, followed by `command`, or by the image's command if that is empty. [`None`] if the image
     /// is missing.
     pub(in crate::docker) async fn command_line(
@@ -54,7 +23,7 @@ impl Docker {
         name: &str,
         command: &[String],
     ) -> Result<Option<Vec<String>>, Cause> {
-        let Some(image) = self.inspect_image(name).await? else { return Ok(None) };
+        let Some(image) = self.api().inspect_image(name).await? else { return Ok(None) };
         let command = (!command.is_empty()).then(|| command.to_vec());
         if image.root_fs.is_some() {
             let config = image.config.unwrap_or_default();
@@ -171,11 +140,11 @@ mod tests {
     async fn an_image_with_an_empty_root_file_system_is_found() {
         let directory = tempfile::tempdir().unwrap();
         let (docker, _changes) = engine(directory.path());
-        let image = docker.inspect_image("web:1").await.unwrap().unwrap();
+        let image = docker.api().inspect_image("web:1").await.unwrap().unwrap();
         assert_eq!(image.id.as_deref(), Some("sha256:1"));
         assert_eq!(image.repo_digests.unwrap(), ["web@sha256:1"]);
         assert_eq!(image.root_fs, None);
-        assert_eq!(docker.inspect_image("web:3").await.unwrap(), None);
+        assert_eq!(docker.api().inspect_image("web:3").await.unwrap(), None);
     }
 
     #[tokio::test]

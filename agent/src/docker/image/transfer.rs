@@ -1,57 +1,27 @@
-//! The sender and the receiver of an [image transfer](orca_wire::message::image). Both hold only a few chunks in
-//! memory. An image is saved once for all its receivers, and received once for all its replicas.
+//! A node's part in an [image transfer](orca_wire::message::image). The receiver holds only a few chunks in memory, and
+//! receives an image once for all its replicas.
 
 use std::io;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bollard::models::ImageInspect;
 use bollard::query_parameters::ImportImageOptions;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use orca_model::report::replica::{Cause, Pulling};
+use orca_model::report::replica::Pulling;
+use orca_transfer::image::{Export, ImageSender, TransferError, content_id};
 use orca_wire::Stream;
-use orca_wire::message::client::Refused;
 use orca_wire::message::image::{ImageMessage, Offer, SILENCE_MAX};
 use orca_wire::stream::{Item, StreamError};
 use tokio::sync::{Mutex, mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::{debug, info};
 
-use super::archive::Part;
-use super::{Marker, content_id, layers, name_digest};
-use crate::docker::reference::Reference;
+use super::{Marker, name_digest};
 use crate::docker::{Docker, cause_message};
 
 /// The number of chunks, of at most 64 KiB each, that can be queued for the engine.
 const QUEUE_CAPACITY: usize = 16;
-/// A receiver may request a partial archive, and then a complete one.
-const ARCHIVES_MAX: usize = 2;
-const READ_LENGTH: u64 = 512 << 10;
-/// How long a saved image is kept after a transfer. The replicas of a rolling update request it one after another.
-const SPOOL_RETENTION: Duration = Duration::from_secs(60);
-
-#[derive(Debug, thiserror::Error)]
-pub enum TransferError {
-    #[error("the image does not exist")]
-    Missing,
-    #[error("{}", cause_message(.0))]
-    Engine(Cause),
-    #[error("{0}")]
-    Failed(String),
-    #[error("{}", .0.message)]
-    Refused(Box<Refused>),
-    #[error("the transfer was interrupted")]
-    Stream(#[from] StreamError),
-}
-
-/// An image that is ready to be sent.
-#[derive(Debug)]
-pub struct Export {
-    id: String,
-    size: u64,
-    pub offer: Offer,
-}
 
 /// Shared by the concurrent receivers of one image.
 #[derive(Debug, Default)]
@@ -61,112 +31,13 @@ pub(super) struct Download {
     progress: watch::Sender<Option<Pulling>>,
 }
 
-impl From<Cause> for TransferError {
-    fn from(cause: Cause) -> TransferError {
-        TransferError::Engine(cause)
-    }
-}
-
-impl From<ImageMessage> for TransferError {
-    /// The error for a message that is not the expected one.
-    fn from(message: ImageMessage) -> TransferError {
-        match message {
-            ImageMessage::Missing => TransferError::Missing,
-            ImageMessage::Failed { reason } => TransferError::Failed(reason),
-            ImageMessage::Refused(refused) => TransferError::Refused(refused),
-            other => TransferError::Failed(format!("unexpected message in an image transfer: {other:?}")),
-        }
-    }
-}
-
-impl Export {
-    fn of(image: Option<ImageInspect>) -> Result<Export, TransferError> {
-        let image = image.ok_or(TransferError::Missing)?;
-        let incomplete_error =
-            || TransferError::Failed("the engine lacks the image's layers; build or pull it again".to_owned());
-        let content = content_id(&image).ok_or_else(incomplete_error)?;
-        let layers = layers(&image).to_vec();
-
-        let offer = Offer { content, architecture: image.architecture.unwrap_or_default(), layers };
-        let size = image.size.and_then(|size| u64::try_from(size).ok()).unwrap_or_default();
-        Ok(Export { id: image.id.unwrap_or_default(), size, offer })
-    }
-}
-
 impl Docker {
-    pub async fn export_named(&self, name: &str) -> Result<Export, TransferError> {
-        Export::of(self.inspect_image(&Reference::parse(name).normalized()).await?)
+    pub fn image_sender(&self) -> &ImageSender {
+        &self.inner.images.sender
     }
 
     pub async fn export_content(&self, content: &str) -> Result<Export, TransferError> {
         Export::of(self.find_content(content, None).await?)
-    }
-
-    /// Sends an image, and returns the number of bytes sent once the receiver has loaded it.
-    pub async fn send_image(
-        &self,
-        export: &Export,
-        stream: &mut Stream,
-        progress: &mut (dyn FnMut(Pulling) + Send),
-    ) -> Result<u64, TransferError> {
-        stream.may_rest();
-        stream.send(&ImageMessage::Offer(export.offer.clone())).await?;
-
-        let mut sent = 0;
-        for _ in 0..=ARCHIVES_MAX {
-            match stream.next_within(SILENCE_MAX).await? {
-                ImageMessage::Request { skip } => sent += self.send_archive(export, skip, stream, progress).await?,
-                ImageMessage::Loaded => return Ok(sent),
-                other => return Err(other.into()),
-            }
-        }
-        Err(TransferError::Failed("the receiver requested the image too often".to_owned()))
-    }
-
-    async fn send_archive(
-        &self,
-        export: &Export,
-        skip: usize,
-        stream: &mut Stream,
-        progress: &mut (dyn FnMut(Pulling) + Send),
-    ) -> Result<u64, TransferError> {
-        let cell = self.inner.images.spools.get(&export.id);
-        let save_image = || Box::pin(self.spool(&export.id, export.size, export.offer.layers.clone()));
-        let spool = cell.get_or_try_init(save_image).await?;
-
-        let parts = spool.select(skip);
-        let total = Some(parts.iter().map(Part::length).sum::<u64>());
-        stream.send(&ImageMessage::Archive { bytes: total }).await?;
-
-        let mut bytes = 0;
-        for part in parts {
-            match part {
-                Part::Added(added) => {
-                    stream.send_bytes(&added).await?;
-                    bytes += added.len() as u64;
-                }
-                Part::Saved(mut range) => {
-                    while !range.is_empty() {
-                        let length = READ_LENGTH.min(range.end - range.start);
-                        let chunk = spool.read(range.start, length as usize).await;
-                        let chunk = chunk
-                            .map_err(|error| TransferError::Failed(format!("cannot read the saved image: {error}")))?;
-                        stream.send_bytes(&chunk).await?;
-                        range.start += length;
-                        bytes += length;
-                        progress(Pulling { bytes, total });
-                    }
-                }
-            }
-        }
-        stream.send(&ImageMessage::End).await?;
-
-        let retained = Arc::clone(&cell);
-        tokio::spawn(async move {
-            sleep(SPOOL_RETENTION).await;
-            drop(retained);
-        });
-        Ok(bytes)
     }
 
     /// Receives an image, and returns the number of bytes received.
@@ -207,7 +78,7 @@ impl Docker {
         };
 
         if let Some(name) = name {
-            let is_named = self.inspect_image(name).await?.is_some_and(|named| named.id == image.id);
+            let is_named = self.api().inspect_image(name).await?.is_some_and(|named| named.id == image.id);
             // It is tagged even if it already has the name, because a deploy chooses the image that was tagged last.
             self.tag(&image, name).await?;
             if !is_named {
@@ -305,7 +176,7 @@ impl Docker {
         *received += bytes;
 
         let image = match id {
-            Ok(id) => self.inspect_image(&id).await?,
+            Ok(id) => self.api().inspect_image(&id).await?,
             Err(reason) => return Ok(Err(reason)),
         };
         let verified = image.filter(|image| content_id(image).as_ref() == Some(&offer.content));

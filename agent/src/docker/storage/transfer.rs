@@ -4,10 +4,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 
 use bollard::models::VolumeCreateRequest;
-use bollard::query_parameters::ListContainersOptionsBuilder;
 use orca_model::backup::VolumeName;
 use orca_model::desired::DesiredReplica;
 use orca_model::volume::Location;
+use orca_transfer::docker::docker_name;
 
 use crate::docker::create::container;
 use crate::docker::volume::{LABEL_COPY, name};
@@ -48,28 +48,6 @@ impl Docker {
         Ok(PathBuf::from(created.mountpoint))
     }
 
-    pub async fn source_directory(&self, location: &Location) -> Result<PathBuf, Error> {
-        let volume = self.client()?.inspect_volume(docker_name(location)?).await.map_err(|error| self.cause(error))?;
-        // The directory of such a volume is empty unless a container has it mounted.
-        if volume.driver != "local" || volume.options.contains_key("device") {
-            return Err(Error::Refused(format!(
-                "the {location} is stored by a volume driver, not on this node's disk"
-            )));
-        }
-        Ok(PathBuf::from(volume.mountpoint))
-    }
-
-    /// Fails if any container runs with the volume, also one that Orca did not create.
-    pub async fn check_unmounted(&self, location: &Location) -> Result<(), Error> {
-        let filters = HashMap::from([("volume", vec![docker_name(location)?])]);
-        let options = ListContainersOptionsBuilder::default().filters(&filters).build();
-        let running = self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
-
-        let Some(user) = running.into_iter().next() else { return Ok(()) };
-        let name = user.names.into_iter().flatten().next().or(user.id).unwrap_or_default();
-        Err(Error::Refused(format!("the container {} still uses the {location}", name.trim_start_matches('/'))))
-    }
-
     /// Fails if a host path that the replica mounts is missing or forbidden on this node.
     pub fn check_host_paths(&self, replica: &DesiredReplica) -> Result<(), Error> {
         Ok(self.check_mounts(container(replica)?)?)
@@ -81,12 +59,5 @@ impl Docker {
         let root =
             info.docker_root_dir.ok_or_else(|| Error::Refused("Docker did not report its data directory".to_owned()));
         Ok(PathBuf::from(root?).join("volumes"))
-    }
-}
-
-fn docker_name(location: &Location) -> Result<&str, Error> {
-    match location {
-        Location::Docker(name) => Ok(name),
-        Location::Host(_) => Err(Error::Refused(format!("the {location} cannot be moved"))),
     }
 }

@@ -5,9 +5,11 @@ use orca_wire::Stream;
 use orca_wire::message::client::{Refused, Response};
 use orca_wire::stream::StreamError;
 
-use crate::api::{Core, backup, failed};
+use crate::api::backup;
 use crate::auth::{Caller, Object, Verb};
+use crate::core::Core;
 use crate::raft::archive;
+use crate::refusal::failed;
 
 /// Sends the current state.
 pub async fn save(core: &Core, caller: &Caller, stream: Stream) -> Result<(), StreamError> {

@@ -11,8 +11,10 @@ use orca_model::webhook::repo::Scheme;
 use orca_wire::cause::chain;
 use orca_wire::message::client::Refused;
 
-use crate::api::git::{FetchRequest, GitError, Mirror, Scratch, Tree, directory};
-use crate::api::{Core, failed, invalid, secret};
+use crate::api::secret;
+use crate::core::Core;
+use crate::git::{FetchRequest, GitError, Mirror, Scratch, Tree, directory};
+use crate::refusal::{failed, invalid};
 
 /// The files of one commit. They are deleted on drop.
 #[derive(Debug)]

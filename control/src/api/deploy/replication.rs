@@ -15,8 +15,9 @@ use orca_wire::message::peer::{KeepModuleResponse, PeerRequest};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::api::{Core, failed};
+use crate::core::Core;
 use crate::raft::{Member, RaftId};
+use crate::refusal::failed;
 use crate::store::blob::referenced_modules;
 
 /// The timeout for transferring one module between servers.

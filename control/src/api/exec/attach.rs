@@ -8,8 +8,10 @@ use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::client::{Refused, Response, Resume};
 use orca_wire::stream::{RelayError, StreamError};
 
-use crate::api::{Core, deploy, failed, no_service, not_found};
+use crate::api::deploy;
 use crate::auth::{Caller, Object, Verb};
+use crate::core::Core;
+use crate::refusal::{failed, no_service, not_found};
 
 pub async fn attach(
     core: &Core,

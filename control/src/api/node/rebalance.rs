@@ -11,10 +11,11 @@ use orca_model::status::rebalance::Rebalance;
 use orca_wire::message::client::{Refused, Response};
 use tokio::task::spawn_blocking;
 
-use crate::api::{ApiResult, Core, TRIES_MAX, conflict, failed, refused};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::steady;
+use crate::core::{ApiResult, Core, TRIES_MAX};
 use crate::leader::Overview;
+use crate::refusal::{conflict, failed, refused};
 
 pub async fn plan(core: &Core, caller: &Caller) -> ApiResult {
     core.authorise(caller, Verb::See, Object::Cluster)?;

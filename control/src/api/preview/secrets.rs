@@ -12,9 +12,10 @@ use orca_wire::message::client::{Refused, SetSecret};
 use zeroize::Zeroizing;
 
 use crate::api::secret::{data_key, vault_refusal};
-use crate::api::{Core, conflict, invalid};
 use crate::auth::Caller;
+use crate::core::Core;
 use crate::pki::vault::{SealContext, Secret};
+use crate::refusal::{conflict, invalid};
 
 /// Seals the values that differ from those that the preview has.
 pub async fn seal(

@@ -8,8 +8,8 @@ use orca_model::state::State;
 use orca_wire::message::client::{EventsQuery, Refused};
 use tokio::sync::mpsc;
 
-use crate::api::{Core, Items, STREAM_QUEUE};
 use crate::auth::{Caller, Object, Verb};
+use crate::core::{Core, Items, STREAM_QUEUE};
 
 /// Returns the matching events, oldest first, and future ones when following. A caller limited to a project sees only
 /// the events of its services.

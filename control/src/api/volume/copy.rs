@@ -18,10 +18,13 @@ use orca_wire::message::client::Refused;
 use orca_wire::message::volume::{TransferReply, TransferRpc};
 use tracing::{info, warn};
 
-use super::relay::{self, LIVE_PASSES_MAX, SHORT_PASS, Transfer};
-use super::{check_space, seed};
-use crate::api::{Core, conflict, failed, no_quorum};
+use super::seed;
 use crate::auth::Caller;
+use crate::core::Core;
+use crate::refusal::{conflict, failed, no_quorum};
+use crate::volume::check_space;
+use crate::volume::relay;
+use crate::volume::relay::{LIVE_PASSES_MAX, SHORT_PASS, Transfer};
 
 /// The copies for one preview, by their name in it. The caller either lets the preview adopt them, or discards them.
 #[derive(Debug, Default)]

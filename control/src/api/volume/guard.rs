@@ -12,9 +12,10 @@ use orca_wire::message::volume::{TransferReply, TransferRpc};
 use tokio::sync::MutexGuard;
 use tokio::time::timeout;
 
-use super::relay;
-use crate::api::{Core, conflict};
 use crate::clock::steady;
+use crate::core::Core;
+use crate::refusal::conflict;
+use crate::volume::relay;
 
 /// The volume was empty at the last scan, so only an unreachable node needs longer to measure it.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,7 +10,8 @@ use orca_model::id::ServiceName;
 use orca_model::state::State;
 use tokio::time::timeout;
 
-use crate::api::{Core, image};
+use crate::api::image;
+use crate::core::Core;
 
 /// A webhook handles its next push only after this wait.
 const PULL_TIMEOUT: Duration = Duration::from_secs(120);

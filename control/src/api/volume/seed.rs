@@ -26,10 +26,12 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::relay::{self, FREE_BYTES_MIN, Transfer};
-use crate::api::{Core, Items, conflict, failed, node, version};
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::steady;
+use crate::core::{Core, Items, version};
+use crate::refusal::{conflict, failed};
+use crate::volume::relay;
+use crate::volume::relay::{FREE_BYTES_MIN, Transfer};
 
 /// An engine lists its volumes in milliseconds.
 const FIND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,7 +91,7 @@ async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Strea
         return Err(conflict(format!("volume {volume} already exists"), "deploy again to use its current data"));
     }
 
-    let from = source.as_ref().map(|source| node::find_node(&state, &source.node)).transpose()?;
+    let from = source.as_ref().map(|source| crate::core::find_node(&state, &source.node)).transpose()?;
     let node = choose_node(core, volume, services, from).await?;
     let location = unique_location(volume);
     let seed_command = |is_complete| {

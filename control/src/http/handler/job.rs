@@ -7,7 +7,8 @@ use orca_model::id::{Label, ServiceName};
 use serde::Deserialize;
 
 use super::{JsonResult, ServicePath, json_response, optional_json, service_name};
-use crate::api::{Core, service, status};
+use crate::api::{service, status};
+use crate::core::Core;
 use crate::http::body::BufferedBody;
 use crate::http::problem::{Authenticated, PathParams};
 

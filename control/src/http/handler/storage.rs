@@ -15,10 +15,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::{JsonResult, ServicePath, json_response, ndjson_response, optional_json, service_name};
-use crate::api::{Core, Items, backup, failed, invalid, volume};
+use crate::api::{backup, volume};
 use crate::auth::Caller;
+use crate::core::{Core, Items};
 use crate::http::body::{BufferedBody, JsonBody};
 use crate::http::problem::{Authenticated, PathParams, Problem, QueryParams};
+use crate::refusal::{failed, invalid};
 
 type StepsResult = Result<Response, Problem>;
 

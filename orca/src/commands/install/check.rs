@@ -7,21 +7,12 @@ use super::firewall::{self, Gap, Purpose, Verdict};
 use super::installed::InstalledUnit;
 use super::unit::{self, Unit};
 use super::{installed, settings, syntax};
-use crate::daemon::arguments::ServerArgs;
 use crate::daemon::data_dir;
-use crate::exit::Failure;
+use orca_client::exit::Failure;
+use orca_client::host::{InstallFindings, ServerArgs};
 
 const UNIT: &str = "unit";
 const FIREWALL: &str = "firewall";
-
-/// The node that is installed on this machine.
-#[derive(Debug, Default)]
-pub struct InstallFindings {
-    pub findings: Vec<Finding>,
-    pub is_running: bool,
-    pub is_agent: bool,
-    pub is_witness: bool,
-}
 
 pub fn machine() -> InstallFindings {
     inspect_machine().unwrap_or_else(|failure| InstallFindings {

@@ -17,10 +17,10 @@ use orca_model::spec::Transport;
 use serde::{Deserialize, Serialize};
 
 use super::system;
-use crate::daemon::arguments::ServerArgs;
-use crate::daemon::{PORT_PUBLIC, https_beside};
-use crate::exit::Failure;
-use crate::shell;
+use orca_client::exit::Failure;
+use orca_client::host::ServerArgs;
+use orca_client::host::{PORT_PUBLIC, default_https_address};
+use orca_client::shell;
 
 /// The rules that Orca added, so that it never removes one of the operator's.
 const RECORD: &str = "/etc/orca/firewall.json";
@@ -160,7 +160,7 @@ pub fn needs(server: &ServerArgs, listen: SocketAddr, tables: Option<&Tables>) -
 
     let nodes = Traffic::Udp { first: listen.port(), last: listen.port().saturating_add(MESH_PORTS) };
     let http = server.http.unwrap_or(SocketAddr::new(any, PORT_PUBLIC));
-    let https = server.https.or_else(|| https_beside(http));
+    let https = server.https.or_else(|| default_https_address(http));
     let range = tables.and_then(|tables| tables.service_cidr).unwrap_or(SERVICE_CIDR);
     let tunnel = tables.and_then(|tables| tables.overlay.as_ref()).map_or(DEFAULT_TUNNEL_PORT, |overlay| overlay.port);
     let exposed = tables.into_iter().flat_map(|tables| tables.exposed.keys()).map(|port| {

@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::{settings, syntax, system, unit};
-use crate::daemon::arguments::ServerArgs;
-use crate::exit::Failure;
+use orca_client::exit::Failure;
+use orca_client::host::ServerArgs;
 
 const UNITS: &str = "/etc/systemd/system";
 

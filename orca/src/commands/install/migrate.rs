@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use super::system;
-use crate::exit::Failure;
+use orca_client::exit::Failure;
 
 /// The files that containers mount: secrets and `[[service.file]]`.
 pub const RUNTIME: &str = "/run/orca";

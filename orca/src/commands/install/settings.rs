@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args as _, FromArgMatches as _};
 
-use crate::commands::install::arguments::InstallArgs;
-use crate::daemon::arguments::ServerArgs;
-use crate::exit::Failure;
-use crate::options::LogFormat;
+use orca_client::exit::Failure;
+use orca_client::host::InstallArgs;
+use orca_client::host::ServerArgs;
+use orca_client::options::LogFormat;
 
 const LABEL: &str = "--label";
 const TRUSTED_PROXY: &str = "--trusted-proxy";

@@ -4,9 +4,9 @@ use std::ffi::OsString;
 use std::io::Write as _;
 use std::process::{Command, ExitCode, Stdio};
 
-use crate::exit::{Exit, Failure};
-use crate::output::Output;
-use crate::output::text::{Text, TextStyle};
+use orca_client::exit::{Exit, Failure};
+use orca_client::output::Output;
+use orca_client::output::text::{Text, TextStyle};
 
 /// Runs this command line, followed by `extra`, as root, and returns its exit code. The join token goes to standard
 /// input, because sudo writes its arguments to the system log.

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::exit::Failure;
+use orca_client::exit::Failure;
 
 /// Runs a program and returns its standard output. If it fails, its messages become the cause of the failure.
 pub fn run(words: &[impl AsRef<str>]) -> Result<String, Failure> {

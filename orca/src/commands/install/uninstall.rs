@@ -15,13 +15,13 @@ use serde::Serialize;
 
 use super::installed::InstalledUnit;
 use super::{firewall, installed, migrate, settings, sudo, system};
-use crate::commands::done;
-use crate::commands::install::arguments::UninstallArgs;
-use crate::daemon::arguments::ServerArgs;
 use crate::daemon::data_dir;
-use crate::exit::{Exit, Failure};
-use crate::output::Output;
-use crate::shell;
+use orca_client::commands::done;
+use orca_client::exit::{Exit, Failure};
+use orca_client::host::ServerArgs;
+use orca_client::host::UninstallArgs;
+use orca_client::output::Output;
+use orca_client::shell;
 
 #[derive(Serialize)]
 struct UninstallReport {

@@ -12,9 +12,9 @@ use orca_model::state::Role;
 use orca_wire::message::client::{CreateToken, Request, Response};
 
 use super::system;
-use crate::context::ClusterTarget;
-use crate::exit::Failure;
-use crate::session::{Session, unexpected};
+use orca_client::context::ClusterTarget;
+use orca_client::exit::Failure;
+use orca_client::session::{Session, unexpected};
 
 #[derive(Debug)]
 pub struct User {

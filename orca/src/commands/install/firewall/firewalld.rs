@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use super::{Change, Need, Traffic, Verdict, includes, network};
 use crate::commands::install::system;
 use crate::daemon::towards;
-use crate::exit::Failure;
+use orca_client::exit::Failure;
 
 const COMMAND: &str = "firewall-cmd";
 /// Docker creates this zone for its bridges, with the target ACCEPT.

@@ -7,7 +7,7 @@ use orca_model::network::overlay::CONTAINER_CIDR;
 
 use super::{Change, Need, Traffic, Verdict, includes, network};
 use crate::commands::install::system;
-use crate::exit::Failure;
+use orca_client::exit::Failure;
 
 const ANYWHERE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 0);
 /// The default `container_cidr`, and the first network that Docker gives to a project without a subnet of that range.

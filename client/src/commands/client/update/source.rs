@@ -1,0 +1,164 @@
+//! Reads a signed release from a web server or a directory.
+
+use std::fs;
+use std::time::Duration;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Bytes;
+use hyper::{Request, StatusCode};
+use minisign_verify::PublicKey;
+use orca_model::release::{self, ARCHIVE_BYTES_MAX, LIST_BYTES_MAX, Release};
+use orca_model::spec::Update;
+use orca_outbound::{Client, Limits};
+use orca_transfer::release::{BUILT_IN_KEY, is_signed};
+use orca_wire::cause::chain;
+
+use crate::exit::Failure;
+
+const LIST: Limits = Limits { within: Duration::from_secs(20), bytes: LIST_BYTES_MAX };
+const ARCHIVE: Limits = Limits { within: Duration::from_secs(30 * 60), bytes: ARCHIVE_BYTES_MAX };
+/// Set by `cargo xtask dist`.
+const BUILT_IN_INDEX: Option<&str> = option_env!("ORCA_RELEASE_INDEX");
+
+#[derive(Debug)]
+pub struct Source {
+    /// The URL or path of the list.
+    location: String,
+    /// The location without credentials, for output.
+    pub index: String,
+    /// The archive that the user named, which selects a version.
+    pub file: Option<String>,
+    /// The key and its text.
+    key: Option<(String, PublicKey)>,
+}
+
+#[derive(Debug)]
+pub struct SignedList {
+    pub text: String,
+    pub signature: String,
+    pub releases: Vec<Release>,
+}
+
+impl Source {
+    /// Options take precedence over the cluster's settings, and those over the built-in values.
+    pub fn new(from: Option<&str>, key: Option<&str>, configured: Option<Update>) -> Result<Source, Failure> {
+        let (index, configured_key) = configured.map_or((None, None), |Update { index, key }| (Some(index), key));
+        let from = from.or(index.as_deref()).or(BUILT_IN_INDEX).ok_or_else(|| {
+            Failure::input("no release list is configured")
+                .fix("specify the list with --from URL, or set `index` under [update] in cluster.toml")
+        })?;
+        let (location, file) = if from.ends_with(".txt") {
+            (from.to_owned(), None)
+        } else if from.ends_with(".tar.gz") {
+            (sibling(from, "releases.txt"), from.rsplit('/').next().map(str::to_owned))
+        } else {
+            (format!("{}/releases.txt", from.trim_end_matches('/')), None)
+        };
+        Ok(Source { index: shown(&location), location, file, key: public_key(key, configured_key.as_deref())? })
+    }
+
+    /// For a command in which no node verifies the list.
+    pub fn required_key(&self) -> Result<&str, Failure> {
+        self.key.as_ref().map(|(text, _)| text.as_str()).ok_or_else(|| {
+            Failure::input("there is no public key to verify the release list")
+                .why("this build of Orca has no built-in key")
+                .fix("specify the release publisher's key with --key, or with `key` under [update] in cluster.toml")
+        })
+    }
+
+    /// Verifies the signature if this machine has a key.
+    pub async fn list(&self) -> Result<SignedList, Failure> {
+        let Source { location, index, .. } = self;
+        let text = String::from_utf8_lossy(&fetch(location, LIST).await?).into_owned();
+        let signature = String::from_utf8_lossy(&fetch(&format!("{location}.minisig"), LIST).await?).into_owned();
+        if self.key.as_ref().is_some_and(|(_, key)| !is_signed(key, &text, &signature)) {
+            return Err(Failure::general(format!("{index} is not signed by the expected key and was ignored"))
+                .fix("confirm the key with the release publisher before you install anything from this source"));
+        }
+        let releases = release::read(&text)
+            .map_err(|error| Failure::general(format!("{index} cannot be read")).why(error.to_string()))?;
+        Ok(SignedList { text, signature, releases })
+    }
+
+    pub async fn archive(&self, release: &Release) -> Result<Bytes, Failure> {
+        let location = sibling(&self.location, &release.file);
+        let bytes = fetch(&location, ARCHIVE).await?;
+        let sum: String = digest(&SHA256, &bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        if sum != release.sha256 {
+            return Err(Failure::general(format!("{} is corrupt", shown(&location)))
+                .why("its checksum differs from the release list")
+                .fix("download the release again"));
+        }
+        Ok(bytes)
+    }
+}
+
+fn sibling(location: &str, name: &str) -> String {
+    location.rsplit_once('/').map_or_else(|| name.to_owned(), |(directory, _)| format!("{directory}/{name}"))
+}
+
+/// A path, or a URL without its user name and password.
+fn shown(location: &str) -> String {
+    if !location.contains("://") {
+        return location.to_owned();
+    }
+    location.parse().map_or_else(|_| "the URL".to_owned(), |uri| orca_outbound::without_credentials(&uri).to_string())
+}
+
+fn public_key(given: Option<&str>, configured: Option<&str>) -> Result<Option<(String, PublicKey)>, Failure> {
+    let text = match (given, configured.or(BUILT_IN_KEY)) {
+        (Some(key), _) if Update::is_key(key) => key.to_owned(),
+        (Some(file), _) => fs::read_to_string(file).map_err(|error| {
+            Failure::input(format!("{file} is neither a public key nor a readable key file")).why(error.to_string())
+        })?,
+        (None, Some(key)) => key.to_owned(),
+        (None, None) => return Ok(None),
+    };
+    // A file has a comment above it.
+    let text = text.trim().lines().next_back().unwrap_or_default();
+    let key = PublicKey::from_base64(text);
+    let key = key.map_err(|error| Failure::input("this is not a valid minisign public key").why(error.to_string()))?;
+    Ok(Some((text.to_owned(), key)))
+}
+
+async fn fetch(location: &str, limits: Limits) -> Result<Bytes, Failure> {
+    let wrong = |why: String| Failure::general(format!("{} cannot be fetched", shown(location))).why(why);
+    if !location.contains("://") {
+        return tokio::fs::read(location).await.map(Bytes::from).map_err(|error| wrong(error.to_string()));
+    }
+    let request = Request::get(location).body(Bytes::new());
+    let request = request.map_err(|error| Failure::input(format!("{}: {error}", shown(location))))?;
+    let response = Client::new(None).send(request, limits).await.map_err(|error| wrong(chain(&error)))?;
+    match response.status() {
+        StatusCode::OK => Ok(response.into_body()),
+        status => Err(wrong(format!("the server responded with {status}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_release_is_named_by_its_directory_its_list_or_an_archive() {
+        for (from, index, file) in [
+            ("https://example.com/orca/", "https://example.com/orca/releases.txt", None),
+            ("https://user:password@example.com/orca", "https://example.com/orca/releases.txt", None),
+            ("dist/list.txt", "dist/list.txt", None),
+            ("/dist/orca-1.tar.gz", "/dist/releases.txt", Some("orca-1.tar.gz")),
+            ("orca-1.tar.gz", "releases.txt", Some("orca-1.tar.gz")),
+        ] {
+            let source = Source::new(Some(from), None, None).unwrap();
+            assert_eq!((source.index.as_str(), source.file.as_deref()), (index, file));
+        }
+    }
+
+    #[test]
+    fn a_check_needs_a_key() {
+        if BUILT_IN_KEY.is_none() {
+            let source = Source::new(Some("dist"), None, None).unwrap();
+            assert!(source.required_key().unwrap_err().message.contains("no public key"));
+        }
+        assert!(public_key(Some("/no/such/file"), None).is_err());
+    }
+}

@@ -1,0 +1,158 @@
+//! `doctor`: checks this machine and the cluster, and suggests a fix for each problem.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Instant;
+
+use clap::Args;
+use orca_diagnose::doctor;
+use orca_model::diagnosis::finding::Finding;
+use orca_model::report::replica::Engine;
+use orca_transfer::docker::socket_from_environment;
+use orca_wire::message::client::{Request, Response};
+use serde::Serialize;
+
+use crate::commands::{chosen, done};
+use crate::context::ClientEnvironment;
+use crate::exit::{Exit, Failure};
+use crate::host::Host;
+use crate::options::GlobalOptions;
+use crate::output::Output;
+use crate::output::text::{Text, TextStyle};
+use crate::session::{Session, unexpected};
+
+#[derive(Debug, Clone, Args)]
+pub struct DoctorArgs {
+    /// Also check this unseal key file of a server on this machine
+    #[arg(long, value_name = "FILE")]
+    pub unseal_key: Option<PathBuf>,
+}
+
+pub async fn run(
+    args: DoctorArgs,
+    host: &dyn Host,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct DoctorOutput {
+        findings: Vec<Finding>,
+    }
+
+    let environment = ClientEnvironment::read();
+    let machine = host.inspect();
+    let mut findings = if machine.is_witness { Vec::new() } else { vec![docker()] };
+    findings.extend(args.unseal_key.as_deref().map(unseal_key));
+    findings.extend(machine.findings);
+
+    let is_unconfigured = chosen(global, &environment).is_err_and(|failure| failure.exit == Exit::Unreachable);
+    let (connection_findings, server_findings) = match is_unconfigured && machine.is_agent {
+        true => {
+            let message = "not checked, because this machine is an agent and has no context";
+            (
+                vec![Finding { unknown: true, ..Finding::note("cluster", message, "run `orca doctor` on a server") }],
+                Vec::new(),
+            )
+        }
+        false => cluster(global, &environment).await,
+    };
+
+    let runs_here = machine.is_running || connection_findings.first().is_some_and(|finding| finding.ok);
+    findings.extend(connection_findings);
+    if !runs_here {
+        // A running server reports these checks itself, including those for its data directory.
+        findings.extend(host.check_prerequisites(machine.is_witness));
+    }
+    findings.extend(server_findings);
+
+    let problem_count = findings.iter().filter(|finding| !finding.ok).count();
+    if output.json {
+        output.object("doctor", &DoctorOutput { findings });
+    } else {
+        output.lines(&findings.iter().flat_map(lines).collect::<Vec<_>>());
+    }
+    if problem_count > 0 { Ok(Exit::General.into()) } else { done() }
+}
+
+pub fn lines(finding: &Finding) -> Vec<Text> {
+    let (style, mark) = match (finding.ok, &finding.fix) {
+        (true, _) if finding.unknown => (TextStyle::Yellow, "?"),
+        (true, None) => (TextStyle::Green, "✔"),
+        (true, Some(_)) => (TextStyle::Yellow, "–"),
+        (false, _) => (TextStyle::Red, "✖"),
+    };
+    let mut lines = vec![
+        Text::of(style, format!("{mark} "))
+            .and(TextStyle::Bold, finding.subject.clone())
+            .and(TextStyle::Plain, format!("  {}", finding.message)),
+    ];
+    if let Some(fix) = &finding.fix {
+        lines.push(Text::of(TextStyle::Cyan, "    fix ").and(TextStyle::Plain, fix.clone()));
+    }
+    lines
+}
+
+/// Returns the findings about the connection to the cluster, and the findings that the server reports.
+async fn cluster(global: &GlobalOptions, environment: &ClientEnvironment) -> (Vec<Finding>, Vec<Finding>) {
+    const SUBJECT: &str = "cluster";
+    let started = Instant::now();
+    let connecting = async {
+        let target = chosen(global, environment)?;
+        let origin = target.origin.clone();
+        let session = Session::open(target, global.timeout).await?;
+        match session.ask(&Request::Whoami).await? {
+            Response::Whoami { cluster, role, version, .. } => {
+                let elapsed_ms = started.elapsed().as_millis();
+                let role = format!("{role:?}").to_lowercase();
+                let text =
+                    format!("{cluster} ({origin}) responds in {elapsed_ms} ms; orca {version}, your role: {role}");
+                Ok((session, Finding::good(SUBJECT, text), version))
+            }
+            other => Err(unexpected(&other)),
+        }
+    };
+
+    let (session, connection_finding, version) = match connecting.await {
+        Ok(connected) => connected,
+        Err(failure) => {
+            let causes: Vec<&str> = std::iter::once(&failure.message).chain(&failure.why).map(String::as_str).collect();
+            let fix = failure.fix.join("; ");
+            return (vec![Finding::bad(SUBJECT, causes.join(": "), fix)], Vec::new());
+        }
+    };
+
+    let mut findings = vec![connection_finding];
+    let client_version = env!("CARGO_PKG_VERSION");
+    if version != client_version {
+        let text = format!("this is orca {client_version}, but the server runs {version}");
+        findings.push(Finding::bad("version", text, "update the older one"));
+    }
+
+    let server = match session.ask(&Request::Doctor).await {
+        Ok(Response::Doctor { findings }) => findings,
+        Ok(other) => vec![Finding::bad("server", unexpected(&other).to_string(), "update the older one")],
+        Err(failure) => vec![Finding::bad("server", failure.message.clone(), failure.fix.join("; "))],
+    };
+    (findings, server)
+}
+
+fn docker() -> Finding {
+    const SUBJECT: &str = "docker";
+    let socket = socket_from_environment();
+    match UnixStream::connect(&socket) {
+        Ok(_) => Finding::good(SUBJECT, format!("a Docker engine listens on {}", socket.display())),
+        Err(error) => {
+            let reason = format!("{}: {error}", socket.display());
+            // A remote cluster needs no engine here. A server reports whether its own node needs one.
+            doctor::engine(SUBJECT, &Engine::Unreachable { reason }, false)
+        }
+    }
+}
+
+fn unseal_key(path: &Path) -> Finding {
+    let mode = std::fs::metadata(path).map(|data| data.permissions().mode());
+    let success_message = format!("only its owner can read {}", path.display());
+    doctor::unseal_key(path, mode.map_err(|error| error.to_string()), &success_message)
+}

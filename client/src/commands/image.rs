@@ -1,0 +1,139 @@
+//! `orca push` and `orca cleanup`: copy an image from this machine's engine to the cluster, and remove unused images.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use orca_model::human::count;
+use orca_model::report::replica::Pulling;
+use orca_model::spec::image::{check, short_digest};
+use orca_transfer::docker::DockerApi;
+use orca_transfer::image::{ImageSender, TransferError};
+use orca_wire::message::client::Request;
+use orca_wire::message::image::{ImageMessage, NodeCleanup};
+use orca_wire::stream::StreamError;
+use serde::Serialize;
+
+use super::{done, waiting_session};
+use crate::exit::{Exit, Failure};
+use crate::options::GlobalOptions;
+use crate::output::text::Text;
+use crate::output::{Output, megabytes};
+use crate::session::Session;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a server that stopped reading may take to send the reason.
+const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, Args)]
+pub struct PushArgs {
+    /// Name of an image in the Docker engine of this machine
+    pub image: String,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct CleanupArgs {
+    /// List the images without removing them
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Include images that arrived in the last ten minutes
+    #[arg(long)]
+    pub recent: bool,
+}
+
+#[derive(Serialize)]
+struct Pushed<'a> {
+    image: &'a str,
+    content: &'a str,
+    bytes_sent: u64,
+    nodes: &'a [String],
+}
+
+pub async fn push(args: &PushArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let image = args.image.as_str();
+    check(image).map_err(|error| Failure::input(error.to_string()))?;
+
+    let sender = ImageSender::new(DockerApi::from_environment(), None);
+    let session = waiting_session(global).await?;
+    let to_failure = |error: TransferError| push_failure(&session, image, error);
+    let export = sender.export_named(image).await.map_err(to_failure)?;
+    let mut stream = session.stream(&Request::PushImage { name: image.to_owned() }).await?;
+
+    let mut last_progress = Instant::now();
+    let mut progress = |Pulling { bytes, total }: Pulling| {
+        if last_progress.elapsed() >= PROGRESS_INTERVAL {
+            last_progress = Instant::now();
+            let total = total.map(|total| format!(" of {}", megabytes(total))).unwrap_or_default();
+            output.notice(&Text::plain(format!("Sent {}{total}", megabytes(bytes))));
+        }
+    };
+    let bytes_sent = match Box::pin(sender.send(&export, &mut stream, &mut progress)).await {
+        Ok(bytes) => bytes,
+        Err(error @ TransferError::Stream(_)) => {
+            let reason = stream.next_within::<ImageMessage>(REASON_WAIT_MAX).await;
+            return Err(to_failure(reason.map_or(error, TransferError::from)));
+        }
+        Err(error) => return Err(to_failure(error)),
+    };
+
+    let nodes = loop {
+        let message = stream.next::<ImageMessage>().await.and_then(|message| message.ok_or(StreamError::Ended));
+        match message.map_err(|error| session.broken(&error))? {
+            ImageMessage::Copying { node } => output.notice(&Text::plain(format!("Copying to {node}"))),
+            ImageMessage::Stored { nodes } => break nodes,
+            other => return Err(to_failure(other.into())),
+        }
+    };
+
+    let content = export.offer.content.as_str();
+    if output.json {
+        output.object("push", &Pushed { image, content, bytes_sent, nodes: &nodes });
+    } else {
+        let content = short_digest(content);
+        let nodes = nodes.join(", ");
+        let sent = megabytes(bytes_sent);
+        output.print(&format!("Pushed {image} ({content}) to {nodes}: {sent} sent. To run it: orca deploy\n"));
+    }
+    done()
+}
+
+fn push_failure(session: &Session, image: &str, error: TransferError) -> Failure {
+    match error {
+        TransferError::Missing => Failure::new(Exit::NotFound, format!("this machine has no image {image}"))
+            .fix(format!("build it with `docker build -t {image} .`")),
+        TransferError::Refused(refused) => (*refused).into(),
+        TransferError::Stream(error) => session.broken(&error),
+        error @ (TransferError::Engine(_) | TransferError::Failed(_)) => {
+            Failure::general(format!("cannot push {image}")).why(error.to_string())
+        }
+    }
+}
+
+pub async fn cleanup(args: &CleanupArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = waiting_session(global).await?;
+    let mut reports = session.follow(&Request::Cleanup { dry_run: args.dry_run, recent: args.recent }).await?;
+    let mut errors = Vec::new();
+    while let Some(report) = reports.next::<NodeCleanup>().await.map_err(|error| error.into_failure(&session))? {
+        errors.extend(report.errors.iter().map(|error| format!("{}: {error}", report.node)));
+        if output.json {
+            output.object("cleanup", &report);
+            continue;
+        }
+        let verb = if args.dry_run { "would remove" } else { "removed" };
+        output.print(&format!("{}: {verb} {}\n", report.node, count(report.removed.len() as u64, "image")));
+        if report.build_bytes > 0 {
+            output.print(&format!("  build cache and contexts  {}\n", megabytes(report.build_bytes)));
+        }
+        for image in &report.removed {
+            let name = image.names.first().map_or("<none>", String::as_str);
+            output.print(&format!("  {}  {name}  {}\n", short_digest(&image.id), megabytes(image.bytes)));
+        }
+    }
+
+    if errors.is_empty() {
+        return done();
+    }
+    Err(Failure::general("the cleanup is incomplete")
+        .why(errors.join("; "))
+        .fix("correct the cause, then run it again"))
+}

@@ -1,0 +1,471 @@
+//! `node add`: makes machines nodes over SSH. It inspects all hosts, plans the missing steps, and changes nothing until
+//! the plan is confirmed. No progress is stored: after a failure, the same command plans the remaining steps.
+//!
+//! Docker and the binary are installed on all hosts before any of them joins, so the most likely failures leave the
+//! cluster unchanged. Hosts join one at a time, and each must report to the leader before the next one starts.
+
+mod acme;
+pub mod arguments;
+mod binary;
+mod cluster;
+mod destination;
+mod facts;
+mod plan;
+mod ssh;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use orca_model::spec::Settings;
+use orca_model::state::NodeRole;
+use orca_model::status::NodeStatus;
+use serde::Serialize;
+
+use self::arguments::NodeAddArgs;
+use self::binary::{OWN_VERSION, Payload};
+use self::cluster::{Cluster, not_joinable, retry};
+use self::destination::Destination;
+use self::facts::{Facts, Member};
+use self::plan::{ClusterView, DockerStep, Host, HostPlan, Membership, PORT, REMOVE_NODE};
+use self::ssh::Ssh;
+use crate::commands::done;
+use crate::context::ClientEnvironment;
+use crate::exit::{Exit, Failure};
+use crate::moment;
+use crate::options::GlobalOptions;
+use crate::output::text::{Align, Text, TextStyle, table};
+use crate::output::{Output, megabytes};
+
+/// The default time for a started node to report. It normally takes a few seconds.
+const READY_MAX: Duration = Duration::from_secs(60);
+
+/// The payload for each architecture.
+type Payloads = BTreeMap<String, Payload>;
+
+/// A host with its connection and its confirmed plan.
+struct Machine {
+    host: Host,
+    ssh: Ssh,
+    plan: HostPlan,
+}
+
+#[derive(Serialize)]
+struct PlanReport<'a> {
+    /// Absent for a new cluster, and for one that has not responded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster: Option<&'a str>,
+    hosts: Vec<PlannedHost<'a>>,
+}
+
+#[derive(Serialize)]
+struct PlannedHost<'a> {
+    host: String,
+    architecture: &'a str,
+    steps: Vec<String>,
+    warnings: &'a [String],
+}
+
+#[derive(Serialize)]
+struct AddReport {
+    cluster: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    context: Option<String>,
+    nodes: Vec<AddedNode>,
+}
+
+#[derive(Serialize)]
+struct AddedNode {
+    host: String,
+    name: String,
+    role: NodeRole,
+    witness: bool,
+    changed: bool,
+}
+
+pub async fn run(
+    mut args: NodeAddArgs,
+    contains_server: bool,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    let mut settings = acme::requested(&args)?;
+    let (hosts, connections) = Box::pin(connect(&args, output)).await?;
+    let existing = plan::existing_cluster(&hosts)?;
+    let (cluster, view) = Box::pin(Cluster::find(global, args.new_cluster, existing)).await?;
+    plan::check(&hosts, view.as_ref(), &args)?;
+    if cluster.is_none() && existing.is_some() && !hosts.iter().any(is_server) {
+        return Err(no_server());
+    }
+    let payloads = Box::pin(load_binaries(&hosts, cluster.as_ref().zip(view.as_ref()), &args, contains_server)).await?;
+
+    let mut plans = plan_hosts(&hosts, view.as_ref(), &payloads, &args);
+    show_plan(&hosts, &plans, view.as_ref(), args.dry_run, output);
+    warn_if_unoptimized(&hosts, &plans, &payloads, output);
+    if args.dry_run {
+        return done();
+    }
+    if plans.iter().any(|plan| !plan.steps().is_empty()) {
+        args.no_docker |= !offer("Set up Docker", |plan| !plan.docker.is_empty(), &hosts, &plans, output)?;
+        args.no_firewall |= !offer("Open the firewall", |plan| plan.firewall.is_some(), &hosts, &plans, output)?;
+        plans = plan_hosts(&hosts, view.as_ref(), &payloads, &args);
+    }
+    let is_new = plans.iter().any(|plan| plan.membership == Membership::Bootstrap);
+    if is_new && settings.is_none() && output.can_ask && !output.yes {
+        settings = acme::prompt(output);
+    }
+    for (host, plan) in hosts.iter().zip(&plans) {
+        plan.warnings.iter().for_each(|warning| output.warn(&format!("{}: {warning}", host.destination)));
+    }
+    if plans.iter().any(|plan| !plan.steps().is_empty()) {
+        output.confirm("Apply the plan?")?;
+    }
+
+    let machines = hosts.into_iter().zip(connections).zip(plans).map(|((host, ssh), plan)| Machine { host, ssh, plan });
+    let mut machines: Vec<Machine> = machines.collect();
+    let report = Box::pin(apply(&mut machines, cluster, &payloads, settings.as_ref(), &args, global, output))
+        .await
+        .map_err(|failure| failure.fix(acme::repeat_advice(&args, settings.as_ref())))?;
+    show_result(&report, output);
+    done()
+}
+
+fn plan_hosts(hosts: &[Host], cluster: Option<&ClusterView>, payloads: &Payloads, args: &NodeAddArgs) -> Vec<HostPlan> {
+    let plans = hosts.iter().enumerate().map(|(index, host)| {
+        let checksum = payloads.get(&host.facts.architecture).map(|payload| payload.checksum.as_str());
+        plan::host_plan(hosts, index, cluster, checksum, args)
+    });
+    plans.collect()
+}
+
+/// Connects to one host at a time, because `ssh` and sudo may prompt. Reports all hosts that fail.
+async fn connect(args: &NodeAddArgs, output: &Output) -> Result<(Vec<Host>, Vec<Ssh>), Failure> {
+    let mut hosts = Vec::new();
+    let mut connections = Vec::new();
+    let mut failures = Vec::new();
+    for destination in &args.hosts {
+        show_progress(output, destination, "check the host");
+        let connected = async {
+            let ssh = Ssh::connect(destination, args, output.can_ask).await?;
+            let facts = inspect(&ssh, destination).await?;
+            Ok::<_, Failure>((ssh, facts))
+        };
+        match Box::pin(connected).await {
+            Ok((ssh, facts)) => {
+                hosts.push(Host { destination: destination.clone(), facts });
+                connections.push(ssh);
+            }
+            Err(failure) => failures.push(failure),
+        }
+    }
+    Failure::of_all(failures).map_or(Ok((hosts, connections)), Err)
+}
+
+async fn inspect(ssh: &Ssh, destination: &Destination) -> Result<Facts, Failure> {
+    let reply = ssh.call("run the checks", &["inspect"], b"").await?;
+    Facts::parse(&reply.stdout, moment::now())
+        .map_err(|reason| Failure::general(format!("cannot determine the state of {destination}")).why(reason))
+}
+
+async fn load_binaries(
+    hosts: &[Host],
+    cluster: Option<(&Cluster, &ClusterView)>,
+    args: &NodeAddArgs,
+    contains_server: bool,
+) -> Result<Payloads, Failure> {
+    let architectures: BTreeSet<&str> =
+        hosts.iter().filter(|host| host.needs_binary()).map(|host| host.facts.architecture.as_str()).collect();
+    let (version, settings) = match cluster {
+        // The settings only provide a default for --from, and older servers do not have the request.
+        Some((cluster, view)) => (view.version.as_str(), cluster.update_settings().await.ok().flatten()),
+        None => {
+            let mut nodes = hosts.iter().filter(|host| !host.needs_binary());
+            (nodes.find_map(|host| host.facts.orca.version.as_deref()).unwrap_or(OWN_VERSION), None)
+        }
+    };
+    binary::load(architectures, version, args, settings, contains_server).await
+}
+
+fn warn_if_unoptimized(hosts: &[Host], plans: &[HostPlan], payloads: &Payloads, output: &Output) {
+    let receivers = hosts.iter().zip(plans).filter(|(_, plan)| plan.copies_binary);
+    let architectures: BTreeSet<&String> = receivers.map(|(host, _)| &host.facts.architecture).collect();
+
+    if architectures.into_iter().filter_map(|architecture| payloads.get(architecture)).any(Payload::is_unoptimized) {
+        output.warn(
+            "the binary to copy is an unoptimized development build, which is too slow for a server; build one with \
+             `cargo install --locked --path orca`, and run that or pass it with --binary",
+        );
+    }
+}
+
+/// Prompts for an optional step if a host needs it, and returns false if the user declines.
+fn offer(
+    step: &str,
+    is_needed: fn(&HostPlan) -> bool,
+    hosts: &[Host],
+    plans: &[HostPlan],
+    output: &Output,
+) -> Result<bool, Failure> {
+    let affected = hosts.iter().zip(plans).filter(|(_, plan)| is_needed(plan));
+    let names: Vec<String> = affected.map(|(host, _)| host.destination.to_string()).collect();
+    if names.is_empty() {
+        return Ok(true);
+    }
+    match output.confirm(&format!("{step} on {}?", names.join(", "))) {
+        Ok(()) => Ok(true),
+        Err(_) if output.can_ask => Ok(false),
+        Err(failure) => Err(failure),
+    }
+}
+
+async fn apply(
+    machines: &mut [Machine],
+    cluster: Option<Cluster>,
+    payloads: &Payloads,
+    settings: Option<&Settings>,
+    args: &NodeAddArgs,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<AddReport, Failure> {
+    let limit = global.timeout.unwrap_or(READY_MAX);
+    for machine in machines.iter() {
+        machine.install_docker(output).await?;
+        machine.copy_binary(payloads, output).await?;
+    }
+    for machine in machines.iter_mut().filter(|machine| machine.plan.membership != Membership::Join) {
+        machine.install_service(None, output).await?;
+        machine.start(output).await?;
+    }
+
+    let (cluster, view) = match cluster {
+        Some(cluster) => {
+            let view = retry(limit, Failure::is_transient, || cluster.view()).await;
+            (cluster, view)
+        }
+        None => {
+            let cluster = Box::pin(save_context(machines, global.context.as_deref(), args, limit)).await?;
+            let view = cluster.view().await;
+            (cluster, view)
+        }
+    };
+    let view = view.map_err(|failure| {
+        failure.fix("this machine must reach UDP port 6880 of a server; check the provider's firewall too")
+    })?;
+    // The cluster may not have responded before its hosts were started.
+    let hosts: Vec<Host> = machines.iter().map(|machine| machine.host.clone()).collect();
+    plan::check(&hosts, Some(&view), args)?;
+    // This precedes the joins, because a repeated command does not prompt for the address again.
+    if let Some(settings) = settings {
+        retry(limit, Failure::is_transient, || acme::enable(&cluster, settings, output)).await?;
+    }
+
+    let mut nodes = Vec::new();
+    // Existing nodes come first, because the cluster may need their votes.
+    machines.sort_by_key(|machine| machine.plan.membership == Membership::Join);
+    for machine in machines {
+        if machine.plan.membership == Membership::Join {
+            Box::pin(machine.join(&cluster, output)).await?;
+        }
+        let NodeStatus { name, role, witness, .. } = Box::pin(machine.wait_until_ready(&cluster, limit)).await?;
+        // The addresses that servers advertise may be private, so the context also gets those that SSH uses.
+        if let Some(context) = cluster.context().filter(|_| role == NodeRole::Server)
+            && let Some(address) = machine.public_address().await
+        {
+            ClientEnvironment::read().file()?.add_address(context, address)?;
+        }
+        let host = machine.host.destination.to_string();
+        let changed = !machine.plan.steps().is_empty();
+        nodes.push(AddedNode { host, name, role, witness, changed });
+    }
+    Ok(AddReport { cluster: view.name, context: cluster.context().map(str::to_owned), nodes })
+}
+
+async fn save_context(
+    machines: &[Machine],
+    name: Option<&str>,
+    args: &NodeAddArgs,
+    limit: Duration,
+) -> Result<Cluster, Failure> {
+    let server = machines.iter().find(|machine| is_server(&machine.host)).ok_or_else(no_server)?;
+    let facts = &server.host.facts;
+    let node_address = args.network.and_then(|network| facts.address_in(network)).or(facts.default_address);
+    let node_address =
+        node_address.map(|address| SocketAddr::new(address, facts.orca.port.unwrap_or(PORT)).to_string());
+    let mut addresses: Vec<String> = server.public_address().await.into_iter().chain(node_address).collect();
+    addresses.dedup();
+    Cluster::save_context(&server.ssh, server.host.program(), server.member()?.cluster, name, addresses, limit).await
+}
+
+impl Machine {
+    async fn install_docker(&self, output: &Output) -> Result<(), Failure> {
+        for step in &self.plan.docker {
+            let action = step.description();
+            show_progress(output, &self.host.destination, action);
+            let words = match step {
+                DockerStep::Install(family) => vec!["install_packages", family.word(), "engine"],
+                DockerStep::Start => vec!["start_unit", "docker.service"],
+                DockerStep::InstallBuildx(family) => vec!["install_packages", family.word(), "buildx"],
+            };
+            // Without buildx, the node still runs containers. The check below reports it.
+            if let Err(failure) = self.ssh.call(action, &words, b"").await
+                && !matches!(step, DockerStep::InstallBuildx(_))
+            {
+                return Err(failure.fix("correct the cause, install Docker manually, or pass --no-docker"));
+            }
+        }
+        let destination = &self.host.destination;
+        if !self.plan.docker.is_empty() && !inspect(&self.ssh, destination).await?.can_build {
+            output.warn(&format!(
+                "{destination}: buildx was not installed, so the node cannot build images; see \
+                 /var/log/orca-docker-install.log on that host"
+            ));
+        }
+        Ok(())
+    }
+
+    async fn copy_binary(&self, payloads: &Payloads, output: &Output) -> Result<(), Failure> {
+        let payload = payloads.get(&self.host.facts.architecture).filter(|_| self.plan.copies_binary);
+        let Some(Payload { bytes, checksum, member }) = payload else { return Ok(()) };
+        show_progress(output, &self.host.destination, &format!("copy the binary ({})", megabytes(bytes.len() as u64)));
+        let words: Vec<&str> = ["install_binary", checksum.as_str()].into_iter().chain(member.as_deref()).collect();
+        self.ssh.call("install the binary", &words, bytes).await.map(drop).map_err(|failure| {
+            failure.fix("if the host lacks a library or has an older glibc, use --binary FILE or --from URL")
+        })
+    }
+
+    /// `join` is the address of a server and a join token.
+    async fn install_service(&self, join: Option<(&str, &str)>, output: &Output) -> Result<(), Failure> {
+        let Some(mut words) = self.plan.install.clone() else { return Ok(()) };
+        let action = if join.is_some() { "join the cluster" } else { "install the service" };
+        show_progress(output, &self.host.destination, action);
+        let (leader, token) = join.unzip();
+        words.extend(leader.map(|leader| format!("--leader={leader}")));
+        let reply = self.ssh.call(action, &words, token.unwrap_or_default().as_bytes()).await?;
+        for line in reply.stderr {
+            output.warn(&format!("{}: {}", self.host.destination, line.trim_start_matches("warning: ")));
+        }
+        Ok(())
+    }
+
+    /// Starts the service, and reads the identity that the host has now.
+    async fn start(&mut self, output: &Output) -> Result<(), Failure> {
+        if !self.plan.starts {
+            return Ok(());
+        }
+        let destination = &self.host.destination;
+        show_progress(output, destination, "start Orca");
+        self.ssh.call("start Orca", &["start_orca"], b"").await?;
+        if self.plan.membership == Membership::Bootstrap {
+            output.warn(&format!(
+                "keep a copy of /etc/orca/unseal.key from {destination}: without it, the secrets in a backup cannot \
+                 be decrypted"
+            ));
+        }
+        self.host.facts = inspect(&self.ssh, destination).await?;
+        Ok(())
+    }
+
+    async fn join(&mut self, cluster: &Cluster, output: &Output) -> Result<(), Failure> {
+        let view = cluster.view().await?;
+        let leader = view.address.as_deref().ok_or_else(|| not_joinable(&view))?;
+        if self.host.has_incomplete_join(&view) {
+            show_progress(output, &self.host.destination, REMOVE_NODE);
+            cluster.remove(self.host.node_name()).await?;
+        }
+        let token = cluster.join_token().await?;
+        self.install_service(Some((leader, token.as_str())), output).await.map_err(|failure| {
+            failure.fix(format!(
+                "if {leader} did not respond, allow UDP ports 6880 to 6885 between the nodes in the provider's \
+                 firewall, and check --network"
+            ))
+        })?;
+        self.start(output).await
+    }
+
+    async fn wait_until_ready(&self, cluster: &Cluster, limit: Duration) -> Result<NodeStatus, Failure> {
+        let node = self.member()?.node;
+        let destination = &self.host.destination;
+        retry(limit, Failure::is_transient, || cluster.ready_node(node))
+            .await
+            .map_err(|failure| failure.why(format!("`journalctl -u orca` on {destination} shows the log of the node")))
+    }
+
+    fn member(&self) -> Result<Member, Failure> {
+        self.host.facts.orca.member.ok_or_else(|| {
+            Failure::general(format!("Orca has started on {}, but has no node identity", self.host.destination))
+                .fix("check `journalctl -u orca` on that host")
+        })
+    }
+
+    /// The control plane's port on the address that SSH connects to. There is none behind a forwarded local port, or
+    /// for a name that only a jump host resolves.
+    async fn public_address(&self) -> Option<String> {
+        let host = self.ssh.host_name().await;
+        let port = self.host.facts.orca.port.unwrap_or(PORT);
+        let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        let mut resolved = tokio::net::lookup_host(address.clone()).await.ok()?;
+        resolved.any(|found| !found.ip().is_loopback()).then_some(address)
+    }
+}
+
+fn is_server(host: &Host) -> bool {
+    host.facts.orca.member.is_some_and(|member| member.is_server)
+}
+
+fn no_server() -> Failure {
+    Failure::new(Exit::Unauthorised, "there is no context for the cluster that these hosts belong to")
+        .why("only a server can create a token, and none of the hosts is a server")
+        .fix("also list one of its servers, or select its context with --context")
+}
+
+fn show_progress(output: &Output, destination: &Destination, step: &str) {
+    output.notice(&Text::of(TextStyle::Dim, format!("{destination}: {step}")));
+}
+
+fn show_plan(hosts: &[Host], plans: &[HostPlan], cluster: Option<&ClusterView>, is_dry_run: bool, output: &Output) {
+    let planned = hosts.iter().zip(plans).map(|(host, plan)| PlannedHost {
+        host: host.destination.to_string(),
+        architecture: &host.facts.architecture,
+        steps: plan.steps(),
+        warnings: &plan.warnings,
+    });
+    let report = PlanReport { cluster: cluster.map(|view| view.name.as_str()), hosts: planned.collect() };
+    if is_dry_run && output.json {
+        return output.object("node_plan", &report);
+    }
+
+    let mut text = report.cluster.map_or_else(|| "Plan:\n".to_owned(), |name| format!("Plan for cluster `{name}`:\n"));
+    for PlannedHost { host, architecture, steps, warnings } in &report.hosts {
+        let note = if steps.is_empty() { ": nothing to change" } else { "" };
+        text.push_str(&format!("  {host} ({architecture}){note}\n"));
+        text.extend(steps.iter().map(|step| format!("    {step}\n")));
+        text.extend(warnings.iter().filter(|_| is_dry_run).map(|warning| format!("    warning: {warning}\n")));
+    }
+
+    if is_dry_run {
+        output.print(&text);
+    } else if (output.can_ask && !output.yes) || (!output.quiet && !output.json) {
+        output.complain(&text);
+    }
+}
+
+fn show_result(report: &AddReport, output: &Output) {
+    if output.json {
+        return output.object("node_add", report);
+    }
+    output.lines(&table(0, &[Align::Left; 4], report.nodes.iter().map(node_row).collect()));
+    let context = report.context.as_ref().map(|name| format!(" (context `{name}`)")).unwrap_or_default();
+    output.print(&format!("These machines are nodes of cluster `{}`{context}.\n", report.cluster));
+}
+
+fn node_row(node: &AddedNode) -> Vec<Text> {
+    let role = match node.role {
+        NodeRole::Server if node.witness => "witness",
+        NodeRole::Server => "server",
+        NodeRole::Agent => "agent",
+    };
+    let state = if node.changed { "ready" } else { "unchanged" };
+    let name = Text::of(TextStyle::Bold, node.name.clone());
+    vec![name, Text::plain(role), Text::of(TextStyle::Dim, node.host.clone()), Text::plain(state)]
+}

@@ -1,0 +1,210 @@
+//! `dataplane`: shows the paths between nodes and of exposed ports, and enables or disables eBPF.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use orca_model::network::xdp::DeviceHook;
+use orca_model::report::network::{PeerPath, PeerPathKind, PortPath, PortPathKind};
+use orca_model::status::NodePaths;
+use orca_wire::message::client::{Request, Response};
+use serde::Serialize;
+
+use crate::commands::{done, session};
+use crate::exit::Failure;
+use crate::host::Host;
+use crate::options::GlobalOptions;
+use crate::output::Output;
+use crate::output::text::{Align, Text, TextStyle, table};
+use crate::session::unexpected;
+
+#[derive(Debug, Subcommand)]
+pub enum DataPlanes {
+    /// Show the path between each pair of nodes and of each exposed port, and why it is not a faster one
+    Status,
+    /// Disable eBPF forwarding on a node and forward exposed ports in userspace. Connections forwarded by the kernel
+    /// are closed, and their clients must reconnect
+    Off(DataPlaneArgs),
+    /// Enable eBPF forwarding on a node; existing connections are not affected
+    On(DataPlaneArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct DataPlaneArgs {
+    /// Node name or ID, as listed by `orca nodes` [default: this machine, which requires root but no running server or
+    /// leader]
+    pub node: Option<String>,
+    /// Data directory of the node on this machine [default: the same as for `orca server`]
+    #[arg(long, value_name = "DIR", conflicts_with = "node")]
+    pub data_dir: Option<PathBuf>,
+}
+
+pub async fn run(
+    command: Option<DataPlanes>,
+    host: &dyn Host,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    match command {
+        None | Some(DataPlanes::Status) => status(global, output).await,
+        Some(DataPlanes::Off(args)) => set_ebpf(args, false, host, global, output).await,
+        Some(DataPlanes::On(args)) => set_ebpf(args, true, host, global, output).await,
+    }
+}
+
+/// How a node serves exposed ports and reaches its peers.
+#[derive(Debug, Serialize)]
+struct NodeForwarding<'a> {
+    node: &'a str,
+    /// A description of how the ports are forwarded. Absent if the node exposes no ports or has not reported them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exposed_ports: Option<&'a str>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    hooks: &'a [DeviceHook],
+    /// `peers` and `ports`; each is absent if it is empty.
+    #[serde(flatten)]
+    paths: &'a NodePaths,
+}
+
+async fn status(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct Nodes<'a> {
+        nodes: Vec<NodeForwarding<'a>>,
+    }
+
+    let nodes = match session(global).await?.ask(&Request::Nodes).await? {
+        Response::Nodes { nodes } => nodes,
+        other => return Err(unexpected(&other)),
+    };
+    let forwarding = nodes.iter().map(|node| NodeForwarding {
+        node: node.name.as_str(),
+        exposed_ports: node.facts.as_ref().and_then(|facts| facts.exposes.as_deref()),
+        hooks: node.facts.as_ref().map(|facts| facts.hooks.as_slice()).unwrap_or_default(),
+        paths: &node.paths,
+    });
+
+    if output.json {
+        output.object("dataplane", &Nodes { nodes: forwarding.collect() });
+        return done();
+    }
+    let rows = forwarding.clone().map(|NodeForwarding { node, exposed_ports, .. }| {
+        let description = exposed_ports.map(str::to_owned);
+        let description = description.map_or_else(|| Text::of(TextStyle::Dim, "has no exposed ports"), Text::plain);
+        vec![Text::plain(node.to_owned()), description]
+    });
+    output.lines(&table(2, &[Align::Left, Align::Left], rows.collect()));
+    output.lines(&path_lines(&forwarding.collect::<Vec<_>>()));
+    done()
+}
+
+/// One section for the pairs of nodes and one for the exposed ports. Empty sections are omitted.
+fn path_lines(nodes: &[NodeForwarding<'_>]) -> Vec<Text> {
+    let row = |subject: String, kind: &str, reason: Option<&str>| {
+        vec![Text::plain(subject), Text::plain(kind.to_owned()), Text::plain(reason.unwrap_or_default().to_owned())]
+    };
+
+    let mut peers = Vec::new();
+    let mut ports = Vec::new();
+    for NodeForwarding { node, paths, .. } in nodes {
+        for (peer, PeerPath { kind, reason }) in &paths.peers {
+            let kind = match kind {
+                PeerPathKind::Wireguard => "WireGuard",
+                PeerPathKind::Vxlan => "VXLAN",
+                PeerPathKind::Mesh => "mesh",
+            };
+            peers.push(row(format!("{node} -> {peer}"), kind, reason.as_deref()));
+        }
+        for (port, PortPath { kind, reason }) in &paths.ports {
+            let kind = match kind {
+                PortPathKind::Xdp => "XDP",
+                PortPathKind::Kernel => "kernel",
+                PortPathKind::Relay => "kernel relay",
+                PortPathKind::Userspace => "userspace",
+            };
+            ports.push(row(format!("{node} {port}"), kind, reason.as_deref()));
+        }
+    }
+
+    let mut lines = Vec::new();
+    for (title, rows) in [("Between nodes", peers), ("Exposed ports", ports)] {
+        if !rows.is_empty() {
+            lines.extend([Text::new(), Text::plain(title.to_owned())]);
+            lines.extend(table(2, &[Align::Left; 3], rows));
+        }
+    }
+    lines
+}
+
+async fn set_ebpf(
+    args: DataPlaneArgs,
+    on: bool,
+    host: &dyn Host,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    let DataPlaneArgs { node, data_dir } = args;
+    let (node, description) = match node {
+        Some(node) => {
+            let description =
+                match session(global).await?.ask(&Request::TurnDataPlane { node: node.clone(), on }).await? {
+                    Response::DataPlane { how: description } => description,
+                    other => return Err(unexpected(&other)),
+                };
+            (node, description)
+        }
+        None => {
+            host.set_ebpf(data_dir, on)?;
+            ("this machine".to_owned(), None)
+        }
+    };
+
+    if output.json {
+        let paths = &NodePaths::default();
+        output.object(
+            "dataplane",
+            &NodeForwarding { node: &node, exposed_ports: description.as_deref(), hooks: &[], paths },
+        );
+        return done();
+    }
+    output.print(&match on {
+        false => format!(
+            "Disabled eBPF forwarding on {node}; exposed ports are now forwarded in userspace. Connections that were \
+             forwarded by the kernel are closed, and their clients must reconnect.\n"
+        ),
+        true => format!("Enabled eBPF forwarding on {node}. Existing connections are not affected.\n"),
+    });
+    if let Some(description) = description.filter(|_| on) {
+        output.notice(&Text::of(TextStyle::Dim, format!("{node} {description}")));
+    }
+    done()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_pair_and_port_is_shown_with_its_path_and_reason() {
+        let reported = json!({
+            "node": "n1",
+            "peers": { "n2": { "kind": "wireguard" }, "n3": { "kind": "mesh", "reason": "allow UDP port 6885" } },
+            "ports": { "5432/tcp": { "kind": "relay", "reason": "no local replica" } },
+        });
+        let paths: NodePaths = serde_json::from_value(reported.clone()).unwrap();
+        let node = NodeForwarding { node: "n1", exposed_ports: None, hooks: &[], paths: &paths };
+        assert_eq!(serde_json::to_value(&node).unwrap(), reported);
+        let lines: Vec<String> = path_lines(&[node]).iter().map(|line| line.render(false)).collect();
+        let expected = [
+            "",
+            "Between nodes",
+            "  n1 -> n2  WireGuard",
+            "  n1 -> n3  mesh       allow UDP port 6885",
+            "",
+            "Exposed ports",
+            "  n1 5432/tcp  kernel relay  no local replica",
+        ];
+        assert_eq!(lines, expected);
+    }
+}

@@ -1,0 +1,108 @@
+//! `ls` and `down`: list and remove whole projects. Other commands accept `project/` for all services of a project.
+
+pub mod deploy;
+pub mod import;
+pub mod init;
+pub mod preview;
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use clap::Args;
+use orca_model::human::count;
+use orca_model::id::Label;
+use orca_model::status::{ServiceState, ServiceStatus};
+use serde::Serialize;
+
+use super::service::change;
+use super::service::change::{RemovalOptions, RmArgs};
+use super::{done, session};
+use crate::exit::Failure;
+use crate::options::{GlobalOptions, ServiceArg};
+use crate::output::Output;
+use crate::output::text::{Align, Text, TextStyle, table};
+
+#[derive(Debug, Clone, Args)]
+pub struct DownArgs {
+    /// Project name, as listed by `orca ls`
+    pub project: Label,
+    #[command(flatten)]
+    pub removal: RemovalOptions,
+}
+
+#[derive(Debug, Serialize)]
+struct Projects<'a> {
+    projects: Vec<Project<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct Project<'a> {
+    name: &'a Label,
+    services: usize,
+    ready: u32,
+    wanted: u32,
+    /// The state of each service that is neither running nor stopped.
+    unsettled: BTreeMap<&'a Label, ServiceState>,
+}
+
+pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = session(global).await?;
+    let status = session.status(None).await?;
+
+    let mut services: BTreeMap<&Label, Vec<&ServiceStatus>> = BTreeMap::new();
+    for service in &status.services {
+        services.entry(&service.name.project).or_default().push(service);
+    }
+
+    let is_settled = |service: &&&ServiceStatus| matches!(service.state, ServiceState::Running | ServiceState::Stopped);
+    let projects: Vec<Project<'_>> = services
+        .into_iter()
+        .map(|(name, services)| Project {
+            name,
+            services: services.len(),
+            ready: services.iter().map(|service| service.ready).sum(),
+            wanted: services.iter().map(|service| service.wanted).sum(),
+            unsettled: services
+                .iter()
+                .filter(|service| !is_settled(service))
+                .map(|service| (&service.name.service, service.state))
+                .collect(),
+        })
+        .collect();
+
+    if output.json {
+        output.object("projects", &Projects { projects });
+        return done();
+    }
+    if projects.is_empty() {
+        output.notice(&Text::plain("Nothing is deployed."));
+        return done();
+    }
+    output.lines(&table(0, &[Align::Left; 4], projects.iter().map(project_row).collect()));
+    done()
+}
+
+fn project_row(project: &Project<'_>) -> Vec<Text> {
+    let is_unknown = project.unsettled.values().any(|state| *state == ServiceState::Unknown);
+    let ready = if is_unknown { "?".to_owned() } else { project.ready.to_string() };
+    let unsettled: Vec<String> = project
+        .unsettled
+        .iter()
+        .map(|(name, state)| {
+            let (_, _, word) = crate::output::status::state(*state);
+            format!("{name} {word}")
+        })
+        .collect();
+
+    vec![
+        Text::of(TextStyle::Bold, project.name.as_str()),
+        Text::plain(count(project.services as u64, "service")),
+        Text::plain(format!("{ready}/{} ready", project.wanted)),
+        Text::of(TextStyle::Yellow, unsettled.join(", ")),
+    ]
+}
+
+pub async fn down(args: DownArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let DownArgs { project, removal } = args;
+    change::remove(RmArgs { service: ServiceArg::Project(project), removal }, global, output).await
+}

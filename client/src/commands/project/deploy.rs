@@ -1,0 +1,634 @@
+//! `deploy` and `plan`: read the configuration files, show the changes, and apply them to the cluster.
+
+pub(crate) mod build;
+mod changed;
+mod compose;
+mod jobs;
+mod late_warnings;
+pub mod plan;
+pub mod schedule;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use orca_model::certificate::Untrusted;
+use orca_model::command::put::{PutOutcome, ServiceOutcome};
+use orca_model::human::count;
+use orca_model::id::{Generation, Label, ServiceName};
+use orca_model::report::replica::Engine;
+use orca_model::spec::{Allowance, Project, Settings};
+use orca_model::status::{NodeCondition, NodeStatus};
+use orca_wire::message::client::{Deploy, Request, Response};
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+use self::build::Builds;
+use self::plan as screen;
+use self::schedule::NextRuns;
+use crate::commands::wait::rollout::{RolloutResult, WaitPolicy};
+use crate::commands::wait::{WaitLimit, rollout};
+use crate::commands::{done, session, waiting_session};
+use crate::exit::{Exit, Failure};
+use crate::files;
+use crate::files::ProjectFiles;
+use crate::options::{GlobalOptions, ServiceArg, Wait};
+use crate::output::Output;
+use crate::output::progress::ServiceDependencies;
+use crate::output::text::{Text, TextStyle};
+use crate::session::{Session, pick, unexpected};
+
+/// The interval between requests while nodes have not reported their container engine yet.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Clone, Default, Args)]
+pub struct DeployArgs {
+    /// Services to include [default: all services in the files]
+    #[arg(value_name = "SERVICE")]
+    pub services: Vec<ServiceArg>,
+    #[command(flatten)]
+    pub files: FileOptions,
+    #[command(flatten)]
+    pub wait: Wait,
+    /// Show the plan without applying it
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Build the images again without the cache, even if their source is unchanged
+    #[arg(long)]
+    pub rebuild: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct PlanArgs {
+    /// Services to include [default: all services in the files]
+    #[arg(value_name = "SERVICE")]
+    pub services: Vec<ServiceArg>,
+    #[command(flatten)]
+    pub files: FileOptions,
+    /// Exit with code 3 if the plan contains changes
+    #[arg(long)]
+    pub exit_code: bool,
+}
+
+/// The options that `deploy` and `plan` share.
+#[derive(Debug, Clone, Default, Args)]
+pub struct FileOptions {
+    /// A service.toml, a Compose file or a directory [default: the current directory]
+    #[arg(short, long = "file", value_name = "PATH")]
+    pub files: Vec<PathBuf>,
+    /// Remove services of these projects that are not defined in the files
+    #[arg(long)]
+    pub prune: bool,
+    /// Deploy only if the cluster state is still at this index, as printed by `orca plan`
+    #[arg(long, value_name = "N")]
+    pub if_index: Option<Generation>,
+    /// Replace a deploy of the same service that is still in progress
+    #[arg(long)]
+    pub replace: bool,
+    /// Create the new volumes of a Compose project empty, without copying its data
+    #[arg(long)]
+    pub no_seed: bool,
+    /// Replace stored secrets with the values in the Compose project
+    #[arg(long)]
+    pub update_secrets: bool,
+    /// Continue even if a service would start without its data
+    #[arg(long)]
+    pub allow_empty_volumes: bool,
+}
+
+/// The options of a deploy, independent of the command that started it.
+#[derive(Debug, Clone, Default)]
+pub struct DeployOptions {
+    pub services: Vec<ServiceArg>,
+    pub prune: bool,
+    pub replace: bool,
+    pub if_index: Option<Generation>,
+    pub detach: bool,
+    pub rebuild: bool,
+    pub wait_policy: WaitPolicy,
+    pub update_secrets: bool,
+    pub no_seed: bool,
+    pub allow_empty_volumes: bool,
+    /// The volumes that the deploy creates with existing data.
+    pub seeds: Vec<compose::seed::PlannedSeed>,
+    /// Entries that the deploy adds to `[policy] allow_host`.
+    pub allow_host: BTreeSet<Allowance>,
+}
+
+impl DeployOptions {
+    fn of(services: Vec<ServiceArg>, files: &FileOptions) -> DeployOptions {
+        let FileOptions { files: _, no_seed, prune, if_index, replace, update_secrets, allow_empty_volumes } = *files;
+        DeployOptions {
+            services,
+            no_seed,
+            prune,
+            replace,
+            if_index,
+            update_secrets,
+            allow_empty_volumes,
+            ..DeployOptions::default()
+        }
+    }
+}
+
+type Services = BTreeMap<ServiceName, ServiceOutcome>;
+
+#[derive(Debug, Serialize)]
+struct PlanOutput<'a> {
+    index: Generation,
+    changes: bool,
+    services: &'a Services,
+    /// The changes to the cluster's settings.
+    settings: &'a [String],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    schedules: Vec<NextRuns>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    unlisted: &'a BTreeSet<ServiceName>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    taken_away: &'a BTreeMap<ServiceName, BTreeSet<Allowance>>,
+    /// Hosts whose certificate clients will not trust.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    untrusted: &'a BTreeMap<String, Untrusted>,
+    /// Services that currently have too few eligible nodes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    unplaced: &'a BTreeMap<ServiceName, orca_model::state::RolloutFailure>,
+    /// Changes that put data at risk, and values that have no effect.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    warnings: &'a [String],
+}
+
+pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let DeployArgs { services, files, wait, dry_run, rebuild } = args;
+    let options = DeployOptions {
+        detach: wait.detach,
+        rebuild,
+        wait_policy: WaitPolicy::at_most(global.timeout),
+        ..DeployOptions::of(services, &files)
+    };
+
+    let mut project_files = files::read(&files.files, output.side_screen(crate::moment::now()).colour)?;
+    let session = waiting_session(global).await?;
+    if dry_run {
+        show_plan(&session, output, &mut project_files, &options).await?;
+        return done();
+    }
+    deploy(&session, output, project_files, &options).await?.report(output)
+}
+
+pub async fn plan(args: PlanArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let PlanArgs { services, files, exit_code } = args;
+    let options = DeployOptions::of(services, &files);
+    let mut project_files = files::read(&files.files, output.side_screen(crate::moment::now()).colour)?;
+    let session = session(global).await?;
+    let outcome = show_plan(&session, output, &mut project_files, &options).await?;
+    if exit_code && outcome.changes_anything() { Ok(Exit::Changes.into()) } else { done() }
+}
+
+/// Shows the changes that a deploy would apply.
+async fn show_plan(
+    session: &Session,
+    output: &Output,
+    files: &mut ProjectFiles,
+    options: &DeployOptions,
+) -> Result<PutOutcome, Failure> {
+    let builds = Box::pin(resolve_builds(session, output, files, options)).await?;
+    let files = &*files;
+    let (index, outcome) = match &files.converted {
+        Some(converted) => {
+            let planned = Box::pin(compose::plan(session, output, files, converted, options)).await?;
+            (planned.index, planned.outcome)
+        }
+        None => DeployTarget::of(files, options)?.plan(session).await.map_err(|failure| files.place(failure))?,
+    };
+
+    print_plan(output, index, &outcome, files);
+    builds.show(output);
+    files.variables().into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
+    show_notices(output, &outcome);
+    if let Some(text) = screen::taken_away(&outcome.taken_away) {
+        output.notice(&Text::of(TextStyle::Yellow, text));
+    }
+
+    Ok(outcome)
+}
+
+fn show_notices(output: &Output, outcome: &PutOutcome) {
+    screen::unlisted(&outcome.unlisted).iter().for_each(|line| output.notice(line));
+    screen::untrusted(&outcome.untrusted).iter().for_each(|line| output.notice(line));
+    screen::unplaced(&outcome.unplaced).iter().for_each(|line| output.notice(line));
+    outcome.warnings.iter().for_each(|warning| output.warn(warning));
+}
+
+/// Determines the images of the services that are built from source, because the plan depends on them.
+async fn resolve_builds(
+    session: &Session,
+    output: &Output,
+    files: &mut ProjectFiles,
+    options: &DeployOptions,
+) -> Result<Builds, Failure> {
+    if let Some(text) = &files.assumed {
+        output.notice(&Text::plain("There is no service.toml, so this one is assumed. To change it, save it:"));
+        text.lines().for_each(|line| output.notice(&Text::of(TextStyle::Dim, format!("  {line}"))));
+    }
+    compose::omit_unsupported_aliases(session, output, files).await?;
+    let target = DeployTarget::of(files, options)?;
+    Builds::resolve(session, output, files, target.deploys(), options.rebuild).await
+}
+
+/// Deploys the files and waits until the rollouts finish.
+pub async fn deploy(
+    session: &Session,
+    output: &Output,
+    mut files: ProjectFiles,
+    options: &DeployOptions,
+) -> Result<RolloutResult, Failure> {
+    let builds = Box::pin(resolve_builds(session, output, &mut files, options)).await?;
+    let options = &match &files.converted {
+        Some(converted) => {
+            let planned = Box::pin(compose::plan(session, output, &files, converted, options)).await?;
+            Box::pin(planned.apply(session, output, options)).await?
+        }
+        None => options.clone(),
+    };
+
+    let target = DeployTarget::of(&files, options)?;
+    let (index, outcome) = target.plan(session).await.map_err(|failure| files.place(failure))?;
+    let is_up_to_date = !builds.is_needed()
+        && options.seeds.is_empty()
+        && !outcome.changes_anything()
+        && outcome.services.values().all(|service_outcome| rollout::awaited(service_outcome).is_none());
+
+    if output.json {
+        print_plan(output, index, &outcome, &files);
+    } else if !is_up_to_date {
+        plan_lines(index, &outcome, &files).iter().for_each(|line| output.notice(line));
+        builds.show(output);
+        files.variables().into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
+    }
+    show_notices(output, &outcome);
+    if let Some(text) = screen::taken_away(&outcome.taken_away) {
+        output.confirm(&format!("{text}. Continue?"))?;
+    }
+
+    if is_up_to_date {
+        let jobs = if options.detach { Vec::new() } else { jobs::awaited(&files.projects, &outcome.services) };
+        let mut limit = options.wait_policy.limit();
+        return Ok(Box::pin(jobs::wait(session, output, &jobs, RolloutResult::unchanged(index), &mut limit)).await);
+    }
+
+    for (name, service_outcome) in &outcome.services {
+        if let ServiceOutcome::Unchanged { rolling_out: false, proven: false, .. } = service_outcome {
+            let text = format!("  {name} is unchanged, but has not become ready yet");
+            output.notice(&Text::of(TextStyle::Yellow, text));
+        }
+    }
+    let starting = containers(&files.projects).into_iter();
+    let starting: Vec<ServiceName> =
+        starting.filter(|name| outcome.services.get(name).is_some_and(starts_replicas)).collect();
+    if !starting.is_empty()
+        && let Some(failure) = no_engine(&nodes(session, Duration::ZERO).await?, &starting)
+    {
+        // The container engine may come back. Deployed services wait for it as long as they may take to become ready.
+        output.warn(&format!("{failure}: {}; to fix it: {}", failure.why.join("; "), failure.fix.join("; ")));
+    }
+
+    let removed =
+        outcome.services.values().filter(|service_outcome| matches!(service_outcome, ServiceOutcome::Removed)).count();
+    if removed > 0 {
+        output.confirm(&format!("Remove {}?", count(removed as u64, "service")))?;
+    }
+
+    // A process that a signal terminates does not close its connection, so its build would continue until the idle timeout.
+    let mut limit = if builds.is_needed() { WaitLimit::start(None) } else { WaitLimit::without_signals(None) };
+    let built = limit.run(Box::pin(builds.run(session, output, &mut files))).await;
+    built.map_err(|reason| reason.failure("the build was cancelled, and nothing was deployed"))??;
+
+    let target = DeployTarget::of(&files, options)?.without_settled(&outcome);
+    let sending = Box::pin(async {
+        upload_modules(session, output, &files).await?;
+        Box::pin(compose::seed::run(session, output, &options.seeds)).await?;
+        target.deploy(session).await.map_err(|failure| files.place(failure))
+    });
+    let sent = limit.run(sending).await;
+    let (generation, deployed) =
+        sent.map_err(|reason| reason.failure("`orca plan` shows whether it was deployed"))??;
+
+    // Settled services were not sent, so their outcome is that of the plan.
+    let settled = outcome.services.into_iter().filter(|(_, service_outcome)| service_outcome.is_settled());
+    let generation = generation.max(index);
+    let mut services = settled.collect::<Services>();
+    services.extend(deployed);
+
+    let awaited: Vec<_> = services
+        .iter()
+        .filter_map(|(name, service_outcome)| Some((name.clone(), rollout::awaited(service_outcome)?)))
+        .collect();
+    if awaited.is_empty() {
+        return Ok(match outcome.settings.is_empty() {
+            true => RolloutResult::unchanged(generation),
+            false => RolloutResult::settings(generation),
+        });
+    }
+    if options.detach {
+        return Ok(RolloutResult::detached());
+    }
+
+    let jobs = jobs::awaited(&files.projects, &services);
+    let mut limit = options.wait_policy.limit();
+    let rollouts =
+        Box::pin(rollout::within(session, output, awaited, dependencies(&files.projects), generation, &mut limit));
+    let result = jobs::unless_blocked(session, &jobs, rollouts).await;
+    if !result.has_failed() {
+        Box::pin(late_warnings::show(session, output, &files, &services, &outcome.warnings)).await;
+    }
+    Ok(Box::pin(jobs::wait(session, output, &jobs, result, &mut limit)).await)
+}
+
+/// The failure that would prevent a deploy of the files, including their conflicts with the cluster.
+pub async fn plan_failure(session: &Session, files: &ProjectFiles) -> Result<Option<Failure>, Failure> {
+    Ok(DeployTarget::of(files, &DeployOptions::default())?.plan(session).await.err())
+}
+
+/// Whether the change starts new replicas.
+fn starts_replicas(outcome: &ServiceOutcome) -> bool {
+    match outcome {
+        ServiceOutcome::Created { replicas, .. } => *replicas > 0,
+        ServiceOutcome::Changed { replaces, stopped, .. } => *replaces && !stopped,
+        ServiceOutcome::Unchanged { .. } | ServiceOutcome::Removed => false,
+    }
+}
+
+/// The services that are containers.
+pub fn containers(projects: &[Project]) -> Vec<ServiceName> {
+    let all = projects.iter().flat_map(|project| project.services.values().map(move |service| (project, service)));
+    let containers = all.filter(|(_, service)| !service.is_module());
+    containers.map(|(project, service)| project.service_name(&service.name)).collect()
+}
+
+/// The status of the nodes after each has reported its container engine, or after `timeout` at the latest.
+pub async fn nodes(session: &Session, timeout: Duration) -> Result<Vec<NodeStatus>, Failure> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let nodes = match session.ask(&Request::Nodes).await? {
+            Response::Nodes { nodes } => nodes,
+            other => return Err(unexpected(&other)),
+        };
+        if nodes.iter().all(has_reported) || Instant::now() >= deadline {
+            return Ok(nodes);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether the node has reported its container engine. A dead node never will, so it counts as reported.
+fn has_reported(node: &NodeStatus) -> bool {
+    match node.condition {
+        NodeCondition::Dead => true,
+        NodeCondition::Unheard | NodeCondition::Unknown => false,
+        NodeCondition::Alive | NodeCondition::Suspect => {
+            node.facts.as_ref().is_some_and(|facts| facts.containers != Engine::Unknown)
+        }
+    }
+}
+
+/// The failure to report if every node that is not dead has reported an unreachable container engine.
+pub fn no_engine(nodes: &[NodeStatus], containers: &[ServiceName]) -> Option<Failure> {
+    let mut reasons = Vec::new();
+    for node in nodes.iter().filter(|node| node.condition != NodeCondition::Dead) {
+        match node.facts.as_ref().map(|facts| &facts.containers) {
+            Some(Engine::Unreachable { reason }) => reasons.push(format!("{}: {reason}", node.name)),
+            Some(Engine::Ready { .. } | Engine::Unknown) | None => return None,
+        }
+    }
+    if reasons.is_empty() {
+        return None;
+    }
+
+    let names: Vec<String> = containers.iter().map(ToString::to_string).collect();
+    let are = if names.len() == 1 { "is a container" } else { "are containers" };
+    let mut failure = Failure::general(format!("no Docker engine is reachable, but {} {are}", names.join(", ")));
+    failure.why = reasons;
+    Some(failure.fix("install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`)"))
+}
+
+fn dependencies(projects: &[Project]) -> ServiceDependencies {
+    let mut dependencies = ServiceDependencies::new();
+    for project in projects {
+        for (name, service) in &project.services {
+            let others = service.depends_on.iter().map(|other| project.service_name(other)).collect();
+            dependencies.insert(project.service_name(name), others);
+        }
+    }
+    dependencies
+}
+
+/// The desired state that a deploy sends to the cluster.
+enum DeployTarget {
+    /// Each request includes the settings, because they apply to every service that is deployed with them.
+    Projects(Vec<Deploy>),
+    /// A `cluster.toml` and nothing else.
+    Settings(Box<Settings>),
+}
+
+impl DeployTarget {
+    /// Omits the projects that contain no selected service.
+    fn of(files: &ProjectFiles, options: &DeployOptions) -> Result<DeployTarget, Failure> {
+        let ProjectFiles { projects, settings, .. } = files;
+        if let (true, Some(settings)) = (projects.is_empty(), settings) {
+            return Ok(DeployTarget::Settings(Box::new(settings.clone())));
+        }
+
+        let known: Vec<ServiceName> = projects
+            .iter()
+            .flat_map(|project| project.services.keys().map(|service| project.service_name(service)))
+            .collect();
+        let mut selection: BTreeMap<Label, Vec<Label>> = BTreeMap::new();
+        for arg in &options.services {
+            if let ServiceArg::Project(project) = arg
+                && known.iter().any(|name| name.project == *project)
+            {
+                let in_project = known.iter().filter(|name| name.project == *project);
+                selection.entry(project.clone()).or_default().extend(in_project.map(|name| name.service.clone()));
+                continue;
+            }
+            let (name, _) = pick(arg, known.iter(), "specify another file or directory with -f")?;
+            if !known.contains(&name) {
+                return Err(Failure::new(Exit::NotFound, format!("there is no service {name} in these files"))
+                    .fix("specify another file or directory with -f"));
+            }
+            selection.entry(name.project).or_default().push(name.service);
+        }
+
+        let is_selected = |project: &&Project| options.services.is_empty() || selection.contains_key(&project.name);
+        let selected: Vec<&Project> = projects.iter().filter(is_selected).collect();
+        if options.if_index.is_some() && selected.len() > 1 {
+            return Err(Failure::input(
+                "--if-index works with one project only: deploying the first changes the index",
+            )
+            .fix("deploy them one at a time, with -f"));
+        }
+
+        let deploy = |project: &Project| Deploy {
+            project: project.clone(),
+            only: selection.get(&project.name).cloned().unwrap_or_default(),
+            prune: options.prune,
+            replace: options.replace,
+            if_generation: options.if_index,
+            settings: settings.clone(),
+            allow_host: options.allow_host.clone(),
+            allow_empty_volumes: options.allow_empty_volumes,
+            omitted: Some(BTreeSet::new()),
+        };
+        Ok(DeployTarget::Projects(selected.into_iter().map(deploy).collect()))
+    }
+
+    fn without_settled(self, planned: &PutOutcome) -> DeployTarget {
+        match self {
+            DeployTarget::Projects(deploys) => DeployTarget::Projects(
+                deploys.into_iter().filter_map(|deploy| changed::reduce(deploy, planned)).collect(),
+            ),
+            DeployTarget::Settings(settings) => DeployTarget::Settings(settings),
+        }
+    }
+
+    fn deploys(&self) -> &[Deploy] {
+        match self {
+            DeployTarget::Projects(deploys) => deploys,
+            DeployTarget::Settings(_) => &[],
+        }
+    }
+
+    /// Plans each request and combines the outcomes.
+    async fn plan(&self, session: &Session) -> Result<(Generation, PutOutcome), Failure> {
+        let mut index = Generation::default();
+        let mut combined = PutOutcome::default();
+        let mut conflict: Option<Failure> = None;
+        let requests = match self {
+            DeployTarget::Projects(deploys) => deploys.iter().cloned().map(Request::Plan).collect(),
+            DeployTarget::Settings(settings) => vec![Request::PlanSettings(Settings::clone(settings))],
+        };
+
+        for request in requests {
+            match session.ask(&request).await {
+                Ok(Response::Planned { generation, outcome }) => {
+                    index = index.max(generation);
+                    combined.services.extend(outcome.services);
+                    combined.settings = outcome.settings;
+                    combined.unlisted.extend(outcome.unlisted);
+                    combined.taken_away.extend(outcome.taken_away);
+                    combined.untrusted.extend(outcome.untrusted);
+                    combined.unplaced.extend(outcome.unplaced);
+                    // Each project's plan repeats the warnings about the settings.
+                    combined.warnings.retain(|warning| !outcome.warnings.contains(warning));
+                    combined.warnings.extend(outcome.warnings);
+                }
+                Ok(Response::Unchanged { generation }) => index = index.max(generation),
+                Ok(other) => return Err(unexpected(&other)),
+                Err(failure) if failure.unfit.is_empty() => return Err(failure),
+                // Continue with the other projects, so that all failures are reported together.
+                Err(failure) => {
+                    if let Some(first) = &mut conflict {
+                        first.unfit.extend(failure.unfit.iter().cloned());
+                    } else {
+                        conflict = Some(failure);
+                    }
+                }
+            }
+        }
+
+        conflict.map_or(Ok((index, combined)), Err)
+    }
+
+    /// Applies the deploy and returns each service's outcome.
+    async fn deploy(self, session: &Session) -> Result<(Generation, Services), Failure> {
+        let mut latest = Generation::default();
+        let mut services = Services::new();
+        let requests = match self {
+            DeployTarget::Projects(deploys) => deploys.into_iter().map(Request::Deploy).collect(),
+            DeployTarget::Settings(settings) => vec![Request::SetSettings(*settings)],
+        };
+
+        for request in requests {
+            match session.ask(&request).await? {
+                Response::Deployed { generation, outcome } => {
+                    latest = latest.max(generation);
+                    services.extend(outcome.services);
+                }
+                Response::Done { generation } => latest = generation,
+                // Another client has applied the same change since the plan.
+                Response::Unchanged { generation } => latest = latest.max(generation),
+                other => return Err(unexpected(&other)),
+            }
+        }
+
+        Ok((latest, services))
+    }
+}
+
+/// Uploads the WebAssembly modules that the cluster does not have yet.
+async fn upload_modules(session: &Session, output: &Output, files: &ProjectFiles) -> Result<(), Failure> {
+    if files.modules.is_empty() {
+        return Ok(());
+    }
+
+    let digests: Vec<String> = files.modules.keys().cloned().collect();
+    let missing = match session.ask(&Request::MissingModules { digests }).await? {
+        Response::MissingModules { digests } => digests,
+        other => return Err(unexpected(&other)),
+    };
+
+    for digest in missing {
+        let Some(bytes) = files.modules.get(&digest) else { continue };
+        let size = bytes.len() as u64;
+        let mut stream = session.stream(&Request::PutModule { digest: digest.clone(), size }).await?;
+        stream.send_bytes(bytes).await.map_err(|error| session.broken(&error))?;
+        stream.finish().await.map_err(|error| session.broken(&error))?;
+        session.answer(&mut stream).await?;
+
+        let text = format!("uploaded module {}, {}", &digest[..12.min(digest.len())], crate::output::megabytes(size));
+        output.notice(&Text::of(TextStyle::Dim, format!("  {text}")));
+    }
+    Ok(())
+}
+
+fn print_plan(output: &Output, index: Generation, outcome: &PutOutcome, files: &ProjectFiles) {
+    if output.json {
+        let PutOutcome { services, settings, unlisted, taken_away, untrusted, unplaced, warnings } = outcome;
+        let changes = outcome.changes_anything();
+        let schedules = next_runs(outcome, files);
+        let planned = PlanOutput {
+            index,
+            changes,
+            services,
+            settings,
+            schedules,
+            unlisted,
+            taken_away,
+            untrusted,
+            unplaced,
+            warnings,
+        };
+        output.object("plan", &planned);
+    } else {
+        output.lines(&plan_lines(index, outcome, files));
+    }
+}
+
+fn plan_lines(index: Generation, outcome: &PutOutcome, files: &ProjectFiles) -> Vec<Text> {
+    let spec = |name: &ServiceName| {
+        let project = files.projects.iter().find(|project| project.name == name.project)?;
+        project.services.get(&name.service)
+    };
+    let changes =
+        outcome.services.iter().map(|(name, service_outcome)| (name, (service_outcome, spec(name)))).collect();
+    let mut lines = screen::plan(index, &changes, &outcome.settings);
+    lines.extend(next_runs(outcome, files).iter().map(NextRuns::line));
+    lines
+}
+
+fn next_runs(outcome: &PutOutcome, files: &ProjectFiles) -> Vec<NextRuns> {
+    let is_planned = |name: &ServiceName| outcome.services.contains_key(name);
+    schedule::next_runs(&files.projects, files.settings.as_ref(), is_planned, crate::moment::now())
+}

@@ -1,0 +1,400 @@
+//! Copies the existing data of a Compose project into the volumes that the cluster does not have yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fmt, fs, io};
+
+use orca_compose::SeedSource;
+use orca_model::backup::VolumeName;
+use orca_model::id::Label;
+use orca_model::spec::Service;
+use orca_model::volume::{UNUSED_SEED, VolumeStatus};
+use orca_transfer::docker::{DockerApi, Error as DockerError, socket_from_environment};
+use orca_wire::Stream;
+use orca_wire::message::client::{Deploy, Request, Response};
+use orca_wire::message::seed::SeedMessage;
+use orca_wire::message::volume::{FoundVolumes, NodeVolume, Seed, VolumeRequest};
+use orca_wire::stream::StreamError;
+
+use crate::exit::Failure;
+use crate::output::text::{Text, TextStyle};
+use crate::output::{Output, megabytes};
+use crate::session::{Session, unexpected};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a server that stopped reading may take to send the reason.
+const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
+const STOP_HINT: &str = "stop the containers that use the data (`docker compose stop`), then deploy again";
+const PRIVILEGES_HINT: &str = "if only root can read the files, run the deploy with `sudo -E`";
+const SKIP_HINT: &str = "to start the volumes that were not copied empty, pass --no-seed";
+
+/// A volume that the deploy creates with content.
+#[derive(Debug, Clone)]
+pub struct PlannedSeed {
+    volume: VolumeName,
+    services: Vec<Service>,
+    origin: Origin,
+}
+
+#[derive(Debug, Clone)]
+enum Origin {
+    Directory {
+        path: PathBuf,
+        is_data: bool,
+    },
+    LocalVolume {
+        name: String,
+        subpath: String,
+    },
+    Node(NodeVolume),
+    /// The search for this Docker volume is incomplete, so it may have data. The deploy fails.
+    Unknown {
+        name: String,
+        reason: String,
+    },
+}
+
+/// The result of the search for Compose's Docker volumes.
+#[derive(Debug, Default)]
+struct Search {
+    /// The nodes that have each volume.
+    on_nodes: BTreeMap<String, Vec<String>>,
+    node_errors: BTreeSet<String>,
+    local: BTreeSet<String>,
+    local_error: Option<String>,
+}
+
+impl Search {
+    /// The source of a Docker volume's data, or `None` if it is certain that there is none.
+    fn origin(&self, name: String, subpath: String) -> Result<Option<Origin>, Failure> {
+        // A server's volume takes precedence over one on a workstation.
+        Ok(match self.on_nodes.get(&name).map(Vec::as_slice).unwrap_or_default() {
+            [] if !self.node_errors.is_empty() => {
+                let errors: Vec<&str> = self.node_errors.iter().map(String::as_str).collect();
+                Some(Origin::Unknown { name, reason: errors.join("; ") })
+            }
+            [] if self.local.contains(&name) => Some(Origin::LocalVolume { name, subpath }),
+            [] => self.local_error.clone().map(|reason| Origin::Unknown { name, reason }),
+            [node] => Some(Origin::Node(NodeVolume { node: node.clone(), name, subpath })),
+            nodes => {
+                let message = format!("the Docker volume {name} exists on several nodes: {}", nodes.join(", "));
+                return Err(Failure::input(message).fix("keep it on only the node with the right data").fix(SKIP_HINT));
+            }
+        })
+    }
+}
+
+impl PlannedSeed {
+    /// A volume of this machine may hold development data, which does not belong in the cluster.
+    pub fn needs_confirmation(&self) -> bool {
+        matches!(self.origin, Origin::LocalVolume { .. })
+    }
+
+    fn failure(&self, reason: impl Into<String>) -> Failure {
+        Failure::general(format!("cannot copy {self}; nothing was deployed")).why(reason)
+    }
+}
+
+impl fmt::Display for PlannedSeed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.origin {
+            Origin::Directory { path, .. } => write!(f, "{}", path.display()),
+            Origin::LocalVolume { name, .. } => write!(f, "the Docker volume {name} of this machine"),
+            Origin::Node(NodeVolume { node, name, .. }) => write!(f, "the Docker volume {name} on {node}"),
+            Origin::Unknown { name, .. } => write!(f, "the Docker volume {name}"),
+        }?;
+        write!(f, " to volume {}", self.volume)
+    }
+}
+
+/// Finds the data for the new volumes of a deploy. Changes nothing.
+pub async fn plan(
+    session: &Session,
+    output: &Output,
+    deploy: &Deploy,
+    sources: &BTreeMap<String, SeedSource>,
+    skips_data: bool,
+) -> Result<Vec<PlannedSeed>, Failure> {
+    let project_services = &deploy.project.services;
+    let selected = project_services.iter().filter(|(name, _)| deploy.only.is_empty() || deploy.only.contains(*name));
+    let mounted: BTreeSet<&Label> = selected.flat_map(|(_, service)| service.named_volumes()).collect();
+    let name = |label: &Label| VolumeName { project: deploy.project.name.clone(), volume: label.clone() };
+    let mut new_volumes: BTreeMap<VolumeName, &SeedSource> =
+        mounted.into_iter().filter_map(|label| Some((name(label), sources.get(label.as_str())?))).collect();
+    new_volumes.retain(|_, source| !skips_data || matches!(source, SeedSource::Directory { is_data: false, .. }));
+    if new_volumes.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let listed = match session.ask(&Request::Volume(VolumeRequest::List)).await {
+        Ok(Response::Volumes { volumes }) => volumes,
+        Ok(other) => return Err(unexpected(&other)),
+        Err(failure) => return Err(failure.fix(SKIP_HINT)),
+    };
+
+    // A deploy that failed left these. They are copied again, because their sources may have changed since.
+    let unused =
+        listed.iter().filter(|volume| volume.generation == UNUSED_SEED && volume.status == VolumeStatus::Ready);
+    let unused: BTreeSet<&VolumeName> = unused.map(|volume| &volume.name).collect();
+    for existing in
+        listed.iter().filter(|volume| volume.status != VolumeStatus::Absent && !unused.contains(&volume.name))
+    {
+        let (volume, Some(source)) = (&existing.name, new_volumes.remove(&existing.name)) else { continue };
+        if existing.status == VolumeStatus::Deleting {
+            let message = format!("volume {volume} is being deleted");
+            return Err(Failure::general(message).fix("deploy again when `orca volume ls` no longer lists it"));
+        }
+        if existing.services.is_empty() && !matches!(source, SeedSource::Directory { is_data: false, .. }) {
+            output.warn(&format!(
+                "volume {volume} already exists and keeps its data; to copy the data again: orca volume rm {volume}"
+            ));
+        }
+    }
+
+    let mut similar_projects = BTreeSet::new();
+    for other in listed.iter().filter(|volume| volume.status != VolumeStatus::Absent) {
+        let is_new = new_volumes.contains_key(&name(&other.name.volume));
+        if is_new
+            && !other.services.is_empty()
+            && other.services.iter().all(|user| project_services.contains_key(&user.service))
+        {
+            similar_projects.insert(&other.name.project);
+        }
+    }
+    for project in similar_projects {
+        output.warn(&format!(
+            "the project {project} has volumes and services with the same names; if you renamed its directory, add \
+             `name: {project}` to the Compose file to keep using its data"
+        ));
+    }
+
+    let docker_names = new_volumes.values().filter_map(|source| match source {
+        SeedSource::Docker { name, .. } => Some(name.clone()),
+        SeedSource::Directory { .. } => None,
+    });
+    let docker_names: BTreeSet<String> = docker_names.collect();
+    let found = search(session, &docker_names).await?;
+
+    let mut seeds = Vec::new();
+    for (volume, source) in new_volumes {
+        let origin = match source.clone() {
+            SeedSource::Directory { path, is_data } => Origin::Directory { path: path.into(), is_data },
+            SeedSource::Docker { name, subpath } => {
+                let Some(origin) = found.origin(name.clone(), subpath)? else {
+                    let result = if unused.contains(&volume) { "keeps its earlier copy" } else { "starts empty" };
+                    let text = format!("Volume {volume} {result}: no Docker volume {name} was found.");
+                    output.notice(&Text::of(TextStyle::Dim, text));
+                    continue;
+                };
+                origin
+            }
+        };
+        let seed = PlannedSeed { services: colocated(project_services, &volume.volume), volume, origin };
+        if let Origin::Unknown { reason, .. } = &seed.origin {
+            output.warn(&format!("cannot copy {seed}, so a deploy without --no-seed fails: {reason}"));
+        } else {
+            output.notice(&Text::plain(format!("The deploy copies {seed}.")));
+        }
+        seeds.push(seed);
+    }
+    Ok(seeds)
+}
+
+/// Looks for these Docker volumes on every node and on this machine.
+async fn search(session: &Session, names: &BTreeSet<String>) -> Result<Search, Failure> {
+    let mut search = Search::default();
+    if names.is_empty() {
+        return Ok(search);
+    }
+
+    let mut results = session.follow(&Request::Volume(VolumeRequest::Find { names: names.clone() })).await?;
+    while let Some(found) = results.next::<FoundVolumes>().await.map_err(|error| error.into_failure(session))? {
+        match found.names {
+            Ok(names) => {
+                names.into_iter().for_each(|name| search.on_nodes.entry(name).or_default().push(found.node.clone()));
+            }
+            Err(reason) => _ = search.node_errors.insert(reason),
+        }
+    }
+
+    if socket_from_environment().exists() {
+        match DockerApi::from_environment().existing_volumes(names).await {
+            Ok(found) => search.local = found,
+            Err(error) => search.local_error = Some(format!("this machine: {error}")),
+        }
+    }
+    Ok(search)
+}
+
+/// The services that mount a volume, and those that must run on their node because of other volumes.
+fn colocated(project_services: &BTreeMap<Label, Service>, volume: &Label) -> Vec<Service> {
+    let mut volumes = BTreeSet::from([volume]);
+    loop {
+        let shares_volume = |service: &&Service| service.named_volumes().any(|mounted| volumes.contains(mounted));
+        let services: Vec<&Service> = project_services.values().filter(shares_volume).collect();
+        let before = volumes.len();
+        volumes.extend(services.iter().copied().flat_map(Service::named_volumes));
+        if volumes.len() == before {
+            return services.into_iter().cloned().collect();
+        }
+    }
+}
+
+/// Creates the volumes. It is the last step before the deploy, so that Compose is stopped as briefly as possible.
+pub async fn run(session: &Session, output: &Output, seeds: &[PlannedSeed]) -> Result<(), Failure> {
+    // A source that is in use must not leave the other volumes with older data than its own.
+    for seed in seeds {
+        local_directory(seed).await?;
+        if let Origin::Directory { path, is_data: true } = &seed.origin
+            && socket_from_environment().exists()
+            && let Err(error) = DockerApi::from_environment().writer_of(path).await
+        {
+            output.warn(&format!("cannot check whether a container writes to {}: {error}", path.display()));
+        }
+    }
+
+    for seed in seeds {
+        let directory = local_directory(seed).await?;
+        let source = match &seed.origin {
+            Origin::Node(source) => Some(source.clone()),
+            Origin::Unknown { .. } => continue,
+            Origin::Directory { .. } | Origin::LocalVolume { .. } if directory.is_none() => continue,
+            Origin::Directory { .. } | Origin::LocalVolume { .. } => None,
+        };
+
+        let request = Seed { volume: seed.volume.clone(), services: seed.services.clone(), source };
+        let mut stream = session.stream(&Request::Volume(VolumeRequest::Seed(Box::new(request)))).await?;
+        stream.may_rest();
+        loop {
+            let message = stream.next::<SeedMessage>().await.and_then(|message| message.ok_or(StreamError::Ended));
+            match message.map_err(|error| session.broken(&error))? {
+                SeedMessage::Started { node } => {
+                    output.notice(&Text::plain(format!("Copying {seed} on {node}")));
+                    if let Some(directory) = &directory {
+                        Box::pin(upload(session, output, seed, directory, &mut stream)).await?;
+                    }
+                }
+                SeedMessage::Done { bytes } => {
+                    output.notice(&Text::of(TextStyle::Dim, format!("  copied {}", megabytes(bytes))));
+                    break;
+                }
+                SeedMessage::Refused(refused) => {
+                    let mut failure = Failure::from(*refused);
+                    if directory.is_none() {
+                        failure = failure.fix(format!("on its node, {STOP_HINT}"));
+                    }
+                    return Err(failure.fix(SKIP_HINT));
+                }
+            }
+        }
+    }
+
+    // This comes last, so that a deploy with --no-seed then has the data that could be copied.
+    check_complete(seeds)
+}
+
+/// A volume that starts empty is never filled later, so an incomplete search must stop the deploy.
+fn check_complete(seeds: &[PlannedSeed]) -> Result<(), Failure> {
+    for seed in seeds {
+        if let Origin::Unknown { reason, .. } = &seed.origin {
+            let failure = seed.failure(format!("the search for it is incomplete: {reason}"));
+            return Err(failure.fix("deploy again as an admin, when Docker responds on every machine").fix(SKIP_HINT));
+        }
+    }
+    Ok(())
+}
+
+/// The directory that this machine sends, if there is one. Fails while a container uses it.
+async fn local_directory(seed: &PlannedSeed) -> Result<Option<PathBuf>, Failure> {
+    match &seed.origin {
+        Origin::Node(_) | Origin::Unknown { .. } => Ok(None),
+        Origin::LocalVolume { name, subpath } => {
+            let refused =
+                |error: DockerError| seed.failure(error.to_string()).fix(STOP_HINT).fix(PRIVILEGES_HINT).fix(SKIP_HINT);
+            DockerApi::from_environment().seed_directory(name, subpath).await.map_err(refused)
+        }
+        Origin::Directory { path, is_data } => {
+            let directory = fs::canonicalize(path).map_err(|error| unreadable(seed, &error))?;
+            // This machine need not have an engine.
+            if *is_data && let Ok(Some(writer)) = DockerApi::from_environment().writer_of(&directory).await {
+                return Err(seed
+                    .failure(format!("the container {writer} still uses it"))
+                    .fix(STOP_HINT)
+                    .fix(SKIP_HINT));
+            }
+            Ok(Some(directory))
+        }
+    }
+}
+
+async fn upload(
+    session: &Session,
+    output: &Output,
+    seed: &PlannedSeed,
+    directory: &Path,
+    stream: &mut Stream,
+) -> Result<(), Failure> {
+    let mut last_progress = Instant::now();
+    let progress = |bytes: u64| {
+        if last_progress.elapsed() >= PROGRESS_INTERVAL {
+            last_progress = Instant::now();
+            output.notice(&Text::of(TextStyle::Dim, format!("  sent {}", megabytes(bytes))));
+        }
+    };
+
+    match orca_transfer::directory::upload(directory.to_owned(), stream, progress).await {
+        Ok(read) => read.map_err(|error| unreadable(seed, &error)),
+        Err(error) => match stream.next_within::<SeedMessage>(REASON_WAIT_MAX).await {
+            Ok(SeedMessage::Refused(refused)) => Err((*refused).into()),
+            Ok(SeedMessage::Started { .. } | SeedMessage::Done { .. }) | Err(_) => Err(session.broken(&error)),
+        },
+    }
+}
+
+fn unreadable(seed: &PlannedSeed, error: &io::Error) -> Failure {
+    let fix = if error.kind() == io::ErrorKind::PermissionDenied { PRIVILEGES_HINT } else { STOP_HINT };
+    seed.failure(error.to_string()).fix(fix).fix(SKIP_HINT)
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_config::toml::{SourceFile, project};
+
+    use super::*;
+
+    #[test]
+    fn a_volume_starts_empty_only_after_a_complete_search() {
+        let origin = |search: &Search| search.origin("db".to_owned(), String::new()).unwrap();
+        let failure = |search: &Search| {
+            let volume = "shop/db".parse().unwrap();
+            let origin = origin(search).unwrap();
+            check_complete(&[PlannedSeed { volume, services: Vec::new(), origin }]).unwrap_err().why.concat()
+        };
+        let mut search = Search::default();
+        assert!(origin(&search).is_none());
+        search.local_error = Some("permission denied".to_owned());
+        assert!(failure(&search).contains("permission denied"));
+        search.local_error = None;
+        search.local.insert("db".to_owned());
+        assert!(matches!(origin(&search), Some(Origin::LocalVolume { .. })));
+        search.node_errors.insert("n2 has not responded".to_owned());
+        assert!(failure(&search).contains("n2 has not responded"), "its volume would take precedence");
+        search.on_nodes.insert("db".to_owned(), vec!["n1".to_owned()]);
+        assert!(matches!(origin(&search), Some(Origin::Node(_))));
+    }
+
+    #[test]
+    fn services_are_colocated_through_all_their_volumes() {
+        let service = |name: &str, volumes: &[&str]| {
+            let volumes: Vec<String> =
+                volumes.iter().map(|volume| format!("{{ name = '{volume}', path = '/{volume}' }}")).collect();
+            format!("[[service]]\nname = '{name}'\nimage = 'a'\nvolume = [{}]\n", volumes.join(", "))
+        };
+        let text =
+            [service("a", &["x"]), service("b", &["x", "y"]), service("c", &["y"]), service("d", &["z"])].concat();
+        let project = project(&SourceFile { name: "service.toml".to_owned(), text }, &"p".parse().unwrap()).unwrap();
+        let services = colocated(&project.services, &"x".parse().unwrap());
+        assert_eq!(Vec::from_iter(services.iter().map(|service| service.name.as_str())), ["a", "b", "c"]);
+    }
+}

@@ -1,0 +1,149 @@
+//! `snapshot`: saves the cluster state to a file.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use orca_model::time::Timestamp;
+use orca_wire::identity::file as private;
+use orca_wire::message::client::{Request, Response};
+use serde::Serialize;
+
+use crate::commands::{done, session};
+use crate::exit::{Exit, Failure};
+use crate::host::SnapshotRestoreArgs;
+use crate::moment;
+use crate::options::GlobalOptions;
+use crate::output::text::{Text, TextStyle};
+use crate::output::{Output, megabytes};
+use crate::session::{Session, unexpected};
+
+/// The most memory that is reserved for the announced size. A larger snapshot grows the buffer as it arrives.
+const PREALLOCATION_MAX: u64 = 64 << 20;
+
+#[derive(Debug, Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "there is one of it in each process")]
+pub enum Snapshots {
+    /// Write the cluster state to a file, including services, encrypted secrets, tokens and history
+    Save(SnapshotSaveArgs),
+    /// Create a server from a snapshot in an empty data directory; other machines must join again
+    Restore(SnapshotRestoreArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct SnapshotSaveArgs {
+    /// Output file
+    pub file: PathBuf,
+    /// Overwrite the file if it exists
+    #[arg(long)]
+    pub force: bool,
+}
+
+pub async fn save(args: &SnapshotSaveArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let SnapshotSaveArgs { file, force } = args;
+    if !force {
+        check_absent(file, "choose another file, or replace it with --force")?;
+    }
+    let session = session(global).await?;
+    let received = receive(&session, &Request::SaveSnapshot).await?;
+    let size = write(file, &received, *force)?;
+
+    if output.json {
+        output.object("snapshot", &SnapshotOutput { file, bytes: size, at: None });
+    } else {
+        output.print(&format!("Saved the cluster's state in {} ({}).\n", file.display(), megabytes(size)));
+        let text =
+            "The snapshot does not include volumes; `orca backup create` saves both volumes and the cluster state.";
+        output.notice(&Text::of(TextStyle::Dim, format!("{} {text}", received.unseal_key_notice())));
+    }
+    done()
+}
+
+/// Implements `orca backup restore --state FILE`: writes the cluster state from a backup to a file.
+pub async fn from_backup(
+    file: &Path,
+    backup: Option<String>,
+    session: &Session,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    check_absent(file, "choose another file")?;
+    let received = receive(session, &Request::ReadStateBackup { backup }).await?;
+    let size = write(file, &received, false)?;
+
+    if output.json {
+        output.object("snapshot", &SnapshotOutput { file, bytes: size, at: received.at });
+        return done();
+    }
+
+    let zone = output.screen(moment::now()).zone;
+    let at = received.at.map_or_else(String::new, |at| format!(" as of {}", moment::date(at, &zone)));
+    output.print(&format!("Wrote the cluster's state{at} to {} ({}).\n", file.display(), megabytes(size)));
+    let next = format!(
+        "This cluster was not changed. Only if all of its servers are lost, create a new cluster with \
+         `orca snapshot restore {} --data-dir DIR`. Two copies of a cluster would stop each other's containers and \
+         delete each other's backups.",
+        file.display()
+    );
+    output.notice(&Text::of(TextStyle::Dim, format!("{next} {}", received.unseal_key_notice())));
+    done()
+}
+
+#[derive(Serialize)]
+struct SnapshotOutput<'a> {
+    file: &'a Path,
+    bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    at: Option<Timestamp>,
+}
+
+struct DownloadedSnapshot {
+    snapshot: Vec<u8>,
+    unseal_key: String,
+    at: Option<Timestamp>,
+}
+
+impl DownloadedSnapshot {
+    /// A reminder of the unseal key, without which the snapshot cannot be restored.
+    fn unseal_key_notice(&self) -> String {
+        let location = if self.unseal_key.is_empty() { "on its first server" } else { &self.unseal_key };
+        format!("A restore requires the cluster's unseal key, which is {location}. Keep a copy outside the cluster.")
+    }
+}
+
+fn check_absent(file: &Path, fix: &str) -> Result<(), Failure> {
+    match file.exists() {
+        true => Err(Failure::new(Exit::Conflict, format!("{} already exists", file.display())).fix(fix)),
+        false => Ok(()),
+    }
+}
+
+async fn receive(session: &Session, request: &Request) -> Result<DownloadedSnapshot, Failure> {
+    let mut stream = session.stream(request).await?;
+    stream.finish().await.map_err(|error| session.broken(&error))?;
+    let (size, unseal_key, at) = match session.answer(&mut stream).await? {
+        Response::Snapshot { size, unseal_key, at } => (size, unseal_key, at),
+        other => return Err(unexpected(&other)),
+    };
+
+    let mut snapshot = Vec::with_capacity(usize::try_from(size.min(PREALLOCATION_MAX)).unwrap_or(0));
+    while let Some(bytes) = stream.next_bytes().await.map_err(|error| session.broken(&error))? {
+        snapshot.extend_from_slice(&bytes);
+    }
+    if snapshot.len() as u64 != size {
+        return Err(Failure::general(format!(
+            "the snapshot download stopped after {} of {size} bytes",
+            snapshot.len()
+        ))
+        .why("nothing was written")
+        .fix("try again"));
+    }
+    Ok(DownloadedSnapshot { snapshot, unseal_key, at })
+}
+
+/// Only the owner can read the file, because it contains token hashes and sealed secrets.
+fn write(file: &Path, received: &DownloadedSnapshot, force: bool) -> Result<u64, Failure> {
+    let snapshot = &received.snapshot;
+    let written = if force { private::replace(file, snapshot) } else { private::create(file, snapshot) };
+    written.map_err(|error| Failure::from_error(Exit::General, &error))?;
+    Ok(snapshot.len() as u64)
+}

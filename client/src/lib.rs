@@ -1,0 +1,103 @@
+//! The command-line client. It parses the command line, sets up logging, runs one command and returns its exit code.
+//! The commands that need a node on this machine are delegated to a [`Host`].
+
+mod cli;
+pub mod commands;
+pub mod context;
+pub mod exit;
+pub mod files;
+pub mod host;
+pub mod log;
+pub mod moment;
+pub mod options;
+pub mod output;
+pub mod session;
+pub mod shell;
+pub mod signals;
+mod stale;
+
+use std::process::ExitCode;
+
+use clap::FromArgMatches as _;
+
+use self::cli::{Cli, Command, dispatch, hints};
+use self::exit::{Exit, Failure};
+use self::host::Host;
+use self::options::{GlobalOptions, StaleMarker};
+use self::output::Output;
+use self::stale::StalePolicy;
+
+/// The number of runtime yields in which connections can announce that they are closed. One sends the packet, and the
+/// others are for tasks that must finish first.
+const CLOSE_YIELDS: usize = 8;
+
+pub fn main(host: &dyn Host) -> ExitCode {
+    let mut tree = cli::command();
+    let matches = match tree.try_get_matches_from_mut(std::env::args_os()) {
+        Ok(matches) => matches,
+        Err(error) => return report_usage_error(&error, &tree),
+    };
+    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    // A server runs for a long time, and does not need the definitions and help texts of all commands.
+    drop((matches, tree));
+
+    let policy = StalePolicy::of(&cli.command);
+    cli.global.stale = (policy != StalePolicy::Refuse).then(StaleMarker::default);
+    cli.global.locate_server = host.server_locator();
+    let output = Output::new(&cli.global);
+
+    let result = if cli.global.json && !cli.command.prints_data() {
+        Err(Failure::input("this command has no JSON output").fix("run it without --json"))
+    } else {
+        run(cli, host, &output)
+    };
+
+    output.warn_if_stale();
+    let result = if output.staleness().is_some() { policy.conclude(result) } else { result };
+    match result {
+        Ok(code) => code,
+        Err(failure) => {
+            output.fail(&failure);
+            failure.exit.into()
+        }
+    }
+}
+
+/// Reports a usage error, with a specific hint if there is one and with clap's message otherwise.
+fn report_usage_error(error: &clap::Error, tree: &clap::Command) -> ExitCode {
+    let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+    let Some(failure) = hints::explain(error, &arguments, tree) else { error.exit() };
+    let before_command = arguments.iter().take_while(|word| *word != "--");
+    let global =
+        GlobalOptions { json: before_command.into_iter().any(|word| word == "--json"), ..GlobalOptions::default() };
+
+    Output::new(&global).fail(&failure);
+    failure.exit.into()
+}
+
+fn run(cli: Cli, host: &dyn Host, output: &Output) -> Result<ExitCode, Failure> {
+    let command = match cli.command {
+        Command::Server(command) => return host.serve(command, &cli.global, output),
+        Command::Client(command) => command,
+    };
+
+    log::init_for_command(output.verbose);
+    // One thread is enough and starts faster. A client waits for one response at a time.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::from_error(Exit::General, &error))?;
+
+    let result = runtime.block_on(dispatch::run(command, host, &cli.global, output));
+    // The command's connections have been dropped, but their drivers must still notify the servers. Otherwise each one
+    // occupies a slot until its idle timeout.
+    runtime.block_on(async {
+        for _ in 0..CLOSE_YIELDS {
+            tokio::task::yield_now().await;
+        }
+    });
+
+    // A thread may be reading the terminal, and cannot be interrupted.
+    runtime.shutdown_background();
+    result
+}

@@ -1,0 +1,174 @@
+//! Command-line options and value types that several commands share. The arguments of a single command are defined in
+//! the module that executes it.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use clap::{ArgAction, Args, ValueEnum};
+use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::state::{NodeRole, Role};
+use orca_wire::message::client::Staleness;
+
+use crate::context::ClusterTarget;
+use crate::moment;
+
+// No doc comment: clap would use it as the description of the top-level command.
+#[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = "General options")]
+pub struct GlobalOptions {
+    /// Context to use; `orca context list` lists the contexts
+    #[arg(long, global = true, value_name = "NAME")]
+    pub context: Option<String>,
+    /// Print JSON, including its schema version
+    #[arg(long, global = true)]
+    pub json: bool,
+    /// Print only results and errors
+    #[arg(short, long, global = true)]
+    pub quiet: bool,
+    /// Print more detail; -vv also logs network traffic
+    #[arg(short, long, global = true, action = ArgAction::Count)]
+    pub verbose: u8,
+    /// Skip confirmation prompts
+    #[arg(short, long, global = true)]
+    pub yes: bool,
+    /// Maximum time to wait, such as 30s or 10m
+    #[arg(long, global = true, value_name = "SPAN", value_parser = moment::parse_span)]
+    pub timeout: Option<Duration>,
+    /// Present if the command may read stale data. It is not a command-line option.
+    #[arg(skip)]
+    pub stale: Option<StaleMarker>,
+    /// Finds the server on this machine, if the binary contains one. It is not a command-line option.
+    #[arg(skip)]
+    pub locate_server: Option<fn() -> Option<ClusterTarget>>,
+}
+
+/// Set by the session when it receives stale data, and read by the output.
+pub type StaleMarker = Arc<OnceLock<Staleness>>;
+
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct Wait {
+    /// Wait until the change is complete (the default)
+    #[arg(long, conflicts_with = "detach")]
+    pub wait: bool,
+    /// Return immediately; the change continues in the cluster
+    #[arg(long)]
+    pub detach: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct ServiceArgs {
+    /// Service, as `service` or `project/service`
+    pub service: ServiceArg,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum LogFormat {
+    Text,
+    Json,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum RoleArg {
+    /// May see everything except the values of secrets
+    Viewer,
+    /// May change services and secrets
+    Deployer,
+    /// May do everything
+    Admin,
+}
+
+impl From<RoleArg> for Role {
+    fn from(role: RoleArg) -> Role {
+        match role {
+            RoleArg::Viewer => Role::Viewer,
+            RoleArg::Deployer => Role::Deployer,
+            RoleArg::Admin => Role::Admin,
+        }
+    }
+}
+
+/// A service, project or replica as written on the command line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ServiceArg {
+    Bare(Label),
+    Full(ServiceName),
+    /// All services of a project: `shop/`.
+    Project(Label),
+    Replica {
+        project: Option<Label>,
+        service: Label,
+        replica: ReplicaId,
+    },
+}
+
+impl FromStr for ServiceArg {
+    type Err = String;
+    fn from_str(text: &str) -> Result<ServiceArg, String> {
+        let label = |part: &str| Label::new(part).map_err(|error| error.to_string());
+        let replica = |part: &str| {
+            let digits = part.strip_prefix('r')?;
+            digits.parse().ok().filter(|_| !digits.starts_with('+')).map(ReplicaId)
+        };
+
+        let parts: Vec<&str> = text.split('/').collect();
+        match parts.as_slice() {
+            [service] => Ok(ServiceArg::Bare(label(service)?)),
+            [project, ""] => Ok(ServiceArg::Project(label(project)?)),
+            [first, second] => match replica(second) {
+                Some(replica) => Ok(ServiceArg::Replica { project: None, service: label(first)?, replica }),
+                None => Ok(ServiceArg::Full(ServiceName::new(label(first)?, label(second)?))),
+            },
+            [project, service, last] => match replica(last) {
+                Some(replica) => {
+                    Ok(ServiceArg::Replica { project: Some(label(project)?), service: label(service)?, replica })
+                }
+                None => Err(format!("`{last}` is not a replica ID; expected an ID such as r12")),
+            },
+            _ => Err("expected `service`, `project/service` or `project/service/r12`".to_owned()),
+        }
+    }
+}
+
+impl fmt::Display for ServiceArg {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ServiceArg::Bare(service) => write!(f, "{service}"),
+            ServiceArg::Full(name) => write!(f, "{name}"),
+            ServiceArg::Project(project) => write!(f, "{project}/"),
+            ServiceArg::Replica { project: Some(project), service, replica } => {
+                write!(f, "{project}/{service}/{replica}")
+            }
+            ServiceArg::Replica { project: None, service, replica } => write!(f, "{service}/{replica}"),
+        }
+    }
+}
+
+/// The role selected by `--server` or `--agent`, if any.
+pub fn node_role(server: bool, agent: bool) -> Option<NodeRole> {
+    match (server, agent) {
+        (true, _) => Some(NodeRole::Server),
+        (false, true) => Some(NodeRole::Agent),
+        (false, false) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn services_are_named_alone_with_their_project_or_with_a_replica() {
+        let named = |text: &str| text.parse::<ServiceArg>().map(|arg| arg.to_string());
+        for text in ["api", "shop/api", "api/r12", "shop/api/r12", "shop/"] {
+            assert_eq!(named(text).as_deref(), Ok(text));
+        }
+        assert!(matches!("api/r12".parse(), Ok(ServiceArg::Replica { project: None, .. })));
+        assert!(matches!("shop/rest".parse(), Ok(ServiceArg::Full(_))));
+        assert!(matches!("shop/".parse(), Ok(ServiceArg::Project(_))));
+        for text in ["", "/", "a/b/c", "a/b/c/d", "Api", "A/", "a//"] {
+            assert!(text.parse::<ServiceArg>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,403 @@
+//! Coordinates backups on the leader. One operation runs at a time in the whole cluster, so that two nodes never create
+//! or prune a repository concurrently. [`orca_model::backup`] decides which node does which work, and the results are
+//! recorded in the cluster state.
+
+pub mod create;
+pub mod drill;
+pub mod restore;
+pub mod state;
+
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use orca_cluster::plan::backup;
+use orca_cluster::plan::backup::{BackupObstacle, Batch};
+use orca_model::backup::state::StateBackup;
+use orca_model::backup::{BackupUpdate, Snapshot, WHY_LENGTH_MAX};
+use orca_model::command::{Announcement, Command, Entry};
+use orca_model::event::{Actor, EventKind};
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::secret::{Opaque, Scope, SealedDataKey};
+use orca_model::spec::BackupSettings;
+use orca_model::spec::template::Template;
+use orca_model::state::State;
+use orca_wire::Stream;
+use orca_wire::cause::chain;
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::backup::{Access, BackupRpc, BackupStep, BackupTask};
+use orca_wire::message::client::Refused;
+use tokio::sync::{MutexGuard, mpsc};
+use tokio::time::timeout;
+use tracing::warn;
+use zeroize::Zeroizing;
+
+use crate::clock::{now, steady};
+use crate::core::Core;
+use crate::pki::vault::{SealContext, Secret};
+use crate::refusal::{conflict, failed, invalid, not_found};
+
+/// The name under which the repository password is sealed.
+const KEY_NAME: &str = "@backup-repository";
+/// 160 bits.
+const KEY_BYTES: usize = 20;
+/// The pause after a scheduled operation fails entirely. It is retried when it is next due.
+pub const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// A working node reports more often than this. One that does not is hung and blocks the others.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// A user is waiting at a terminal.
+const KEY_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The error for a requested volume that has no result.
+const NO_RESULT: &str = "its node reported no result";
+
+/// Sends progress to the client. The operation continues if the client disconnects.
+pub type ProgressSender = mpsc::Sender<Result<BackupStep, Refused>>;
+
+/// Waits for other backup operations to finish, and reports which one is running. The operation is cancelled if the
+/// client has disconnected meanwhile.
+async fn lock_backups<'a>(
+    core: &'a Core,
+    operation: &str,
+    progress: &ProgressSender,
+) -> Result<MutexGuard<'a, ()>, Refused> {
+    let guard = match core.backups.try_lock() {
+        Ok(guard) => guard,
+        Err(_) => {
+            let running = core.backup_work.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            report_step(progress, BackupStep::Note(format!("waiting for another operation to finish: {running}")))
+                .await;
+            tokio::select! {
+                guard = core.backups.lock() => guard,
+                () = progress.closed() => return Err(failed("the client disconnected".to_owned())),
+            }
+        }
+    };
+
+    set_current_operation(core, operation.to_owned());
+    Ok(guard)
+}
+
+/// Sets the description of the current operation, which waiting clients see.
+pub fn set_current_operation(core: &Core, operation: String) {
+    *core.backup_work.lock().unwrap_or_else(PoisonError::into_inner) = operation;
+}
+
+/// Fails before queueing if there is nothing to back up.
+async fn check_has_volumes(core: &Core, only: Option<&ServiceName>) -> Result<(), Refused> {
+    let state = core.read().await?;
+    settings(&state)?;
+    batches(core, only).await.map(drop)
+}
+
+/// Records the repository, so that it is not re-created if it is missing later.
+async fn record_repository(core: &Core, node: NodeId, access: &Access) {
+    if !core.raft.state().backups.expects(node, &access.repository) {
+        record_update(core, BackupUpdate::Written { node, repository: access.repository.clone() }).await;
+    }
+}
+
+/// Records an update in the cluster state. Returns whether it succeeded.
+pub async fn record_update(core: &Core, update: BackupUpdate) -> bool {
+    propose(core, Command::Backup(Box::new(update))).await
+}
+
+async fn announce(core: &Core, kind: EventKind, service: Option<&ServiceName>, text: &str) {
+    let text = text.chars().take(WHY_LENGTH_MAX).collect();
+    propose(core, Command::Announce(vec![Announcement { kind, service: service.cloned(), replica: None, text }])).await;
+}
+
+/// A snapshot without the fields that a version 1 cluster cannot store.
+fn storable_snapshot(core: &Core, snapshot: &Snapshot) -> Snapshot {
+    let origin = snapshot.origin.clone().filter(|_| core.raft.state().has_volume_records());
+    Snapshot { origin, ..snapshot.clone() }
+}
+
+/// The backups of volumes that a node can read.
+async fn snapshots_on(core: &Core, node: NodeId, access: &Access) -> Result<Vec<Snapshot>, String> {
+    let state = core.raft.state();
+    let mut all_snapshots = Vec::new();
+
+    let mut call = call_node(core, node, access, BackupTask::List).await;
+    while let Some(step) = call.next().await {
+        if let BackupStep::Listed(snapshots) = step {
+            all_snapshots.extend(with_current_names(&state, snapshots));
+        }
+    }
+
+    call.finish().await.map(|()| all_snapshots)
+}
+
+fn with_current_names(state: &State, snapshots: Vec<Snapshot>) -> impl Iterator<Item = Snapshot> {
+    snapshots.into_iter().map(|snapshot| state.volume_history.with_current_name(snapshot))
+}
+
+async fn propose(core: &Core, command: Command) -> bool {
+    let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
+    match core.raft.propose(entry).await {
+        Ok(_) => true,
+        Err(error) => {
+            warn!(error = chain(&error), "cannot record the backup result");
+            false
+        }
+    }
+}
+
+fn settings(state: &State) -> Result<&BackupSettings, Refused> {
+    let hint = "add `[backup]` with `repository = \"/mnt/backups\"` to cluster.toml, and run `orca deploy`";
+    state.settings.backup.as_ref().ok_or_else(|| conflict("this cluster has no backup repository".to_owned(), hint))
+}
+
+/// Converts the reason why a backup or restore cannot be planned into a response with a hint.
+fn to_refused(error: BackupObstacle) -> Refused {
+    match error {
+        BackupObstacle::NoService(_) => not_found(error.to_string(), Some("`orca status` lists all services")),
+        BackupObstacle::NoVolume(_) => invalid(error.to_string(), None),
+        BackupObstacle::NoNode(_) => conflict(error.to_string(), "name the node to restore on with `--node`"),
+        BackupObstacle::Immovable(_) | BackupObstacle::Shared(_) => conflict(
+            error.to_string(),
+            "`orca volume move` moves a volume with its data; if its node is lost, remove it first: orca node rm NODE \
+             --force",
+        ),
+        BackupObstacle::NoHome(_) | BackupObstacle::Busy(_) => {
+            conflict(error.to_string(), "`orca status` shows its current state")
+        }
+    }
+}
+
+/// Plans the backups of one service, or of all.
+pub async fn batches(core: &Core, only: Option<&ServiceName>) -> Result<Vec<Batch>, Refused> {
+    let overview = core.overview().await?;
+    backup::batches(overview.view(steady()), only).map_err(to_refused)
+}
+
+/// The password of the repository, if the cluster has one.
+pub fn password(core: &Core, state: &State) -> Result<Option<Zeroizing<String>>, Refused> {
+    let Some(sealed) = &state.backups.key else { return Ok(None) };
+    let key = state.data_keys.get(&sealed.key).ok_or_else(|| {
+        failed("the data key that sealed the key of the backup repository no longer exists".to_owned())
+    })?;
+    let opened = core.vault.open_value(&key.key, &SealContext::key(KEY_NAME, sealed.version), sealed);
+    let opened = opened.map_err(|error| failed(chain(&error)))?;
+    Ok(Some(Zeroizing::new(String::from_utf8_lossy(opened.expose()).into_owned())))
+}
+
+/// Seals the given password, or a generated one.
+pub async fn set_password(core: &Core, password: Option<Zeroizing<String>>) -> Result<(), Refused> {
+    let password = password.unwrap_or_else(|| {
+        let bytes: [u8; KEY_BYTES] = rand::random();
+        Zeroizing::new(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    });
+
+    let data_key = cluster_key(core).await?;
+    let version = core.raft.state().backups.key.as_ref().map_or(0, |key| key.version) + 1;
+    let secret = Secret::new(password.as_bytes().to_vec());
+    let sealed = core.vault.seal(&data_key, &SealContext::key(KEY_NAME, version), &secret);
+
+    match record_update(core, BackupUpdate::Key(sealed.map_err(|error| failed(chain(&error)))?)).await {
+        true => Ok(()),
+        false => Err(failed("the key of the backup repository could not be saved".to_owned())),
+    }
+}
+
+/// Fails unless the password opens the repository, or there is none yet.
+pub async fn check_password(core: &Core, password: &str) -> Result<(), Refused> {
+    let state = core.read().await?;
+    let access = access_with_password(core, &state, password)?;
+    let hint = "`orca backup key` shows the current key";
+
+    let nodes = core.sessions.workers().await;
+    if nodes.is_empty() {
+        let message = "the key was not changed: no node is connected to verify it against the repository";
+        return Err(conflict(message.to_owned(), hint));
+    }
+
+    let mut failure = None;
+    for node in nodes {
+        let listing = async { call_node(core, node, &access, BackupTask::List).await.finish().await };
+        let listing = timeout(KEY_CHECK_TIMEOUT, listing).await;
+        match listing.unwrap_or_else(|_| Err(format!("no response within {} s", KEY_CHECK_TIMEOUT.as_secs()))) {
+            // All nodes see the same repository.
+            Ok(()) if !access.repository.is_directory() => return Ok(()),
+            Ok(()) => {}
+            Err(reason) => failure = Some(format!("the key was not changed: {}: {reason}", state.node_name(node))),
+        }
+    }
+
+    failure.map_or(Ok(()), |message| Err(conflict(message, hint)))
+}
+
+/// The cluster's own data key for new values. Creates one if there is none.
+async fn cluster_key(core: &Core) -> Result<SealedDataKey, Refused> {
+    let state = core.raft.state();
+    let now = now();
+    if let Some(key) = state.sealing_key(&Scope::Cluster, now) {
+        return Ok(key.clone());
+    }
+
+    let key = core.vault.new_data_key(Scope::Cluster, state.next_data_key(&Scope::Cluster), now);
+    let command = Command::NewDataKey { key, rotates: false };
+    let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
+    core.raft.propose(entry).await.map_err(|error| failed(chain(&error)))?;
+
+    let state = core.raft.state();
+    let key = state.sealing_key(&Scope::Cluster, now).cloned();
+    key.ok_or_else(|| failed("the cluster has no data key, although one was created".to_owned()))
+}
+
+/// The location and credentials of the repository, for a request to a node.
+fn access(core: &Core, state: &State) -> Result<Access, Refused> {
+    settings(state)?;
+    let hint = "`orca backup create` generates a key; `orca backup key --set` sets the key of an existing repository";
+    let password = password(core, state)?;
+    let password =
+        password.ok_or_else(|| conflict("there is no key for the backup repository yet".to_owned(), hint))?;
+    access_with_password(core, state, &password)
+}
+
+fn access_with_password(core: &Core, state: &State, password: &str) -> Result<Access, Refused> {
+    let settings = settings(state)?;
+    Ok(Access {
+        repository: settings.repository.clone(),
+        region: settings.region.clone().unwrap_or_else(|| BackupSettings::REGION.to_owned()),
+        password: Opaque(password.as_bytes().to_vec()),
+        access_key: resolve_credential(core, state, settings.access_key.as_ref())?,
+        secret_key: resolve_credential(core, state, settings.secret_key.as_ref())?,
+        // `call_node` sets this for each node.
+        expected: false,
+    })
+}
+
+/// The value of the secret that a setting refers to. It is empty if the setting is absent.
+fn resolve_credential(core: &Core, state: &State, template: Option<&Template>) -> Result<Opaque, Refused> {
+    match template.and_then(Template::as_secret) {
+        Some(name) => settings_secret(core, state, name),
+        None => Ok(Opaque(Vec::new())),
+    }
+}
+
+fn settings_secret(core: &Core, state: &State, name: &str) -> Result<Opaque, Refused> {
+    let (full_name, record) = state.settings_secret(name).ok_or_else(|| secret_not_set(name))?;
+    let key = state.data_keys.get(&record.value.key).ok_or_else(|| secret_not_set(name))?;
+    let opened = core.vault.open_value(&key.key, &SealContext::secret(full_name, record.version), &record.value);
+    Ok(Opaque(opened.map_err(|error| failed(chain(&error)))?.expose().to_vec()))
+}
+
+fn secret_not_set(name: &str) -> Refused {
+    let hint = format!("orca secrets set {name} --settings");
+    conflict(format!("`[backup]` needs secret {name}, which is not set"), &hint)
+}
+
+/// A request in progress on a node.
+struct BackupCall {
+    node: String,
+    stream: Option<Stream>,
+    /// A failure that is not specific to a volume.
+    result: Result<(), String>,
+}
+
+/// Starts a task on a node. A failure to connect is reported by [`BackupCall::finish`].
+async fn call_node(core: &Core, node: NodeId, access: &Access, task: BackupTask) -> BackupCall {
+    let state = core.raft.state();
+    let access = Access { expected: state.backups.expects(node, &access.repository), ..access.clone() };
+    let rpc = AgentRpc::Backup(Box::new(BackupRpc { access, task }));
+    let name = state.node_name(node);
+
+    match core.call_agent(node, &rpc).await {
+        Ok(stream) => BackupCall { node: name, stream: Some(stream), result: Ok(()) },
+        Err(error) => BackupCall { stream: None, result: Err(chain(&error)), node: name },
+    }
+}
+
+impl BackupCall {
+    /// The next step that the node reports, or `None` after the last.
+    async fn next(&mut self) -> Option<BackupStep> {
+        loop {
+            let Ok(received) = timeout(IDLE_TIMEOUT, self.stream.as_mut()?.next::<BackupStep>()).await else {
+                let minutes = IDLE_TIMEOUT.as_secs() / 60;
+                self.result = Err(format!("{} has not responded for {minutes} minutes", self.node));
+                // Dropping the stream cancels the work on the node.
+                self.stream = None;
+                return None;
+            };
+
+            match received {
+                Ok(Some(BackupStep::Working)) => {}
+                Ok(Some(BackupStep::Failed { volume: None, why: reason })) => self.result = Err(reason),
+                Ok(Some(step)) => return Some(step),
+                Ok(None) => return None,
+                Err(error) if self.result.is_ok() => {
+                    self.result = Err(format!("lost the connection to {}: {}", self.node, chain(&error)));
+                    return None;
+                }
+                Err(_) => return None,
+            }
+        }
+    }
+
+    /// Discards the remaining steps, and returns the result of the request.
+    async fn finish(mut self) -> Result<(), String> {
+        while self.next().await.is_some() {}
+        self.result
+    }
+}
+
+async fn report_step(progress: &ProgressSender, step: BackupStep) {
+    // The client may have disconnected.
+    let _ = progress.send(Ok(step)).await;
+}
+
+/// Distinguishes this cluster's backups from those of other clusters in the same repository.
+fn cluster_name(state: &State) -> String {
+    state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default()
+}
+
+/// The readable contents of the repository, and the errors for the rest.
+#[derive(Debug, Default)]
+pub struct RepositoryListing {
+    pub snapshots: Vec<Snapshot>,
+    /// The backups of the cluster state, each with a node that can read it.
+    pub states: Vec<(NodeId, StateBackup)>,
+    /// One error message for each node whose repository could not be read.
+    pub unread: Vec<String>,
+}
+
+pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
+    let state = core.read().await?;
+    if state.settings.backup.is_none() || state.backups.key.is_none() {
+        return Ok(RepositoryListing::default());
+    }
+    let access = access(core, &state)?;
+    let mut listing = RepositoryListing::default();
+
+    let mut nodes = core.sessions.workers().await;
+    // A disconnected node is reported, so that its backups do not appear to be missing.
+    let may_have_backups = |node: NodeId| nodes.is_empty() || state.backups.expects(node, &access.repository);
+    let others = state.nodes.iter().filter(|(id, node)| !node.witness && !nodes.contains(id));
+    let disconnected: Vec<NodeId> = others.map(|(id, _)| *id).filter(|id| may_have_backups(*id)).collect();
+    nodes.extend(disconnected);
+
+    for node in nodes {
+        let mut call = call_node(core, node, &access, BackupTask::List).await;
+        while let Some(step) = call.next().await {
+            match step {
+                BackupStep::Listed(snapshots) => listing.snapshots.extend(with_current_names(&state, snapshots)),
+                BackupStep::StatesListed(states) => {
+                    listing.states.extend(states.into_iter().map(|backup| (node, backup)));
+                }
+                _ => {}
+            }
+        }
+
+        match call.finish().await {
+            // All nodes see the same repository.
+            Ok(()) if !access.repository.is_directory() => {
+                return Ok(RepositoryListing { unread: Vec::new(), ..listing });
+            }
+            Ok(()) => {}
+            Err(reason) => listing.unread.push(format!("{}: {reason}", state.node_name(node))),
+        }
+    }
+
+    Ok(listing)
+}

@@ -1,0 +1,315 @@
+//! Backups of the cluster state. Only servers write and read them, because servers already hold the state. If each
+//! server has its own repository, each gets a copy, so any surviving disk is sufficient for recovery.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use orca_model::backup::state::{StateBackup, choose};
+use orca_model::backup::{BackupUpdate, Drill, Snapshot, VolumeName};
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::state::{NodeRole, State};
+use orca_model::time::Timestamp;
+use orca_model::volume::VolumeStatus;
+use orca_wire::cause::chain;
+use orca_wire::message::backup::{Access, BackupStep, BackupTask};
+use orca_wire::message::client::Refused;
+use orca_wire::message::volume::RestoreTarget;
+use orca_wire::stream::Item;
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::{
+    BackupCall, IDLE_TIMEOUT, ProgressSender, access, call_node, cluster_name, list, record_repository, record_update,
+    report_step, snapshots_on,
+};
+use crate::clock::now;
+use crate::core::Core;
+use crate::pki::vault::Origin;
+use crate::raft::archive;
+use crate::raft::archive::{Archive, Exported};
+use crate::refusal::{conflict, failed, not_found};
+use crate::volume;
+
+/// Backs the state up. Returns the nodes whose repository has it now.
+pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> BTreeSet<NodeId> {
+    let state = core.raft.state();
+    let at = now();
+    let mut created = Vec::<(NodeId, StateBackup)>::new();
+    let mut failures = Vec::new();
+    let mut missing_modules = Vec::new();
+
+    match archive::export(&core.raft, &core.blobs).await {
+        Ok(Exported { file: bytes, without_module }) => {
+            missing_modules = without_module;
+            for node in connected_servers(core, &state).await {
+                // All nodes see the same repository.
+                if !created.is_empty() && !access.repository.is_directory() {
+                    break;
+                }
+                let name = state.node_name(node);
+                match write_state(core, access, node, &cluster_name(&state), at, &bytes, &created).await {
+                    Ok(Some(backup)) => {
+                        record_repository(core, node, access).await;
+                        created.push((node, backup));
+                    }
+                    Ok(None) => record_repository(core, node, access).await,
+                    Err(reason) => failures.push(format!("{name}: {reason}")),
+                }
+            }
+            if created.is_empty() && failures.is_empty() {
+                failures.push("no server is connected to write the backup".to_owned());
+            }
+        }
+        Err(reason) => failures.push(reason),
+    }
+
+    if let Some((_, backup)) = created.first() {
+        record_update(core, BackupUpdate::StateMade(backup.clone())).await;
+        report_step(progress, BackupStep::StateMade(backup.clone())).await;
+    }
+
+    // A bucket holds only one copy. With directories, a server that has no copy is worth reporting.
+    if !created.is_empty() && !access.repository.is_directory() {
+        failures.clear();
+    }
+    failures
+        .extend(missing_modules.iter().map(|service| format!("the module of {service} is missing; deploy it again")));
+    if !failures.is_empty() {
+        record_failure(core, failures.join("; "), progress).await;
+    }
+
+    created.into_iter().map(|(node, _)| node).collect()
+}
+
+pub async fn record_failure(core: &Core, reason: String, progress: &ProgressSender) {
+    warn!(why = reason, "the cluster's state was not backed up");
+    record_update(core, BackupUpdate::StateFailed { why: reason.clone() }).await;
+    report_step(progress, BackupStep::StateFailed { why: reason }).await;
+}
+
+async fn connected_servers(core: &Core, state: &State) -> Vec<NodeId> {
+    let is_server = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.role == NodeRole::Server);
+    let mut servers = core.sessions.workers().await;
+    servers.retain(is_server);
+    // This server comes first, which avoids a network transfer.
+    servers.sort_by_key(|node| *node != core.raft.id().node());
+    servers
+}
+
+/// Returns `None` if the node's repository already has the state, as with a directory that several servers share.
+async fn write_state(
+    core: &Core,
+    access: &Access,
+    node: NodeId,
+    cluster_name: &str,
+    at: Timestamp,
+    bytes: &[u8],
+    created: &[(NodeId, StateBackup)],
+) -> Result<Option<StateBackup>, String> {
+    if !created.is_empty() {
+        let mut call = call_node(core, node, access, BackupTask::List).await;
+        let mut exists = false;
+        while let Some(step) = call.next().await {
+            if let BackupStep::StatesListed(states) = step {
+                exists |= states.iter().any(|state| created.iter().any(|(_, backup)| backup.id == state.id));
+            }
+        }
+        call.finish().await?;
+        if exists {
+            return Ok(None);
+        }
+    }
+
+    let task = BackupTask::CreateState { host: cluster_name.to_owned(), at, bytes: bytes.len() as u64 };
+    let mut call = call_node(core, node, access, task).await;
+    call.send_file(bytes).await;
+
+    let mut backup = None;
+    while let Some(step) = call.next().await {
+        if let BackupStep::StateMade(created) = step {
+            backup = Some(created);
+        }
+    }
+
+    call.finish().await?;
+    backup.map(Some).ok_or_else(|| "the server reported no result for the state backup".to_owned())
+}
+
+impl BackupCall {
+    /// Sends a file after the request. Errors surface in the response.
+    async fn send_file(&mut self, bytes: &[u8]) {
+        let Some(stream) = &mut self.stream else { return };
+        let sending = async {
+            stream.send_bytes(bytes).await?;
+            stream.finish().await
+        };
+        if timeout(IDLE_TIMEOUT, sending).await.is_err() {
+            self.result = Err(format!("{} did not accept the cluster state", self.node));
+            self.stream = None;
+        }
+    }
+
+    /// Receives the requested file.
+    async fn receive_file(mut self, size: u64) -> Result<Vec<u8>, String> {
+        let mut file = Vec::new();
+        self.result?;
+        while let Some(stream) = &mut self.stream {
+            let received = timeout(IDLE_TIMEOUT, stream.next_item::<BackupStep>()).await;
+            match received.map_err(|_| format!("{} stopped sending the backup", self.node))? {
+                Ok(Some(Item::Bytes(bytes))) if (file.len() + bytes.len()) as u64 > size => {
+                    return Err(format!("it is larger than the {size} bytes that were backed up"));
+                }
+                Ok(Some(Item::Bytes(bytes))) => file.extend_from_slice(&bytes),
+                Ok(Some(Item::Message(BackupStep::Failed { why: reason, .. }))) => return Err(reason),
+                Ok(Some(Item::Message(_))) => {}
+                Ok(None) => break,
+                Err(error) => return Err(format!("lost the connection to {}: {}", self.node, chain(&error))),
+            }
+        }
+        Ok(file)
+    }
+}
+
+/// The file of a backup, if it is a state that this version can read.
+async fn read_state(core: &Core, access: &Access, node: NodeId, backup: &StateBackup) -> Result<Vec<u8>, String> {
+    let task = BackupTask::ReadState { id: backup.id.clone() };
+    let file = call_node(core, node, access, task).await.receive_file(backup.bytes).await?;
+    if file.len() as u64 != backup.bytes {
+        return Err(format!("it has {} bytes, but {} were backed up", file.len(), backup.bytes));
+    }
+
+    let saved = Archive::read(&file).map_err(|error| format!("this version cannot read it: {}", chain(&error)))?;
+    match saved.store.state.cluster {
+        Some(_) => Ok(file),
+        None => Err("it contains no cluster".to_owned()),
+    }
+}
+
+/// Reads the newest backup back, in each repository that has one.
+pub async fn drill(core: &Core, access: &Access, progress: &ProgressSender) -> Result<(), Refused> {
+    let state = core.read().await?;
+    let cluster = cluster_name(&state);
+    let mut newest = std::collections::BTreeMap::<NodeId, StateBackup>::new();
+    let listing = list(core).await?;
+    for (node, backup) in listing.states.into_iter().filter(|(_, backup)| backup.cluster == cluster) {
+        if newest.get(&node).is_none_or(|previous| previous.at < backup.at) {
+            newest.insert(node, backup);
+        }
+    }
+
+    let at = now();
+    let started = Instant::now();
+    let mut tested_ids = BTreeSet::new();
+    let mut snapshot = None;
+    let mut failure = None;
+    for (node, backup) in newest {
+        if tested_ids.insert(backup.id.clone()) {
+            let error = read_state(core, access, node, &backup).await.err();
+            failure = failure.or(error.map(|reason| format!("{}: {reason}", state.node_name(node))));
+            snapshot = snapshot.max(Some((backup.at, backup.id)));
+        }
+    }
+    if tested_ids.is_empty() {
+        failure = Some(listing.unread.into_iter().next().unwrap_or_else(|| "no backup exists".to_owned()));
+    }
+
+    let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let snapshot = snapshot.filter(|_| failure.is_none()).map(|(at, id)| (id, at));
+    let drill = Drill { at, snapshot, took_ms, why: failure };
+    record_update(core, BackupUpdate::StateDrilled(drill.clone())).await;
+    report_step(progress, BackupStep::StateDrilled(drill)).await;
+    Ok(())
+}
+
+/// Returns a state backup and its time: the newest, or the one whose ID starts with `id`.
+pub async fn fetch(core: &Core, id: Option<&str>) -> Result<(Vec<u8>, Timestamp), Refused> {
+    let state = core.read().await?;
+    let access = access(core, &state)?;
+    let listing = list(core).await?;
+
+    let hint = Some("`orca backup list --all` shows all backups");
+    let chosen = choose(listing.states, id, &cluster_name(&state), |(_, backup)| backup);
+    let (node, backup) = chosen.ok_or_else(|| match (id, listing.unread.first()) {
+        (_, Some(reason)) => failed(format!("the repository cannot be read: {reason}")),
+        (Some(id), None) => not_found(format!("there is no backup {id} of a cluster's state"), hint),
+        (None, None) => not_found("there is no backup of a cluster's state".to_owned(), hint),
+    })?;
+
+    let file = read_state(core, &access, node, &backup).await;
+    let file = file.map_err(|reason| failed(format!("backup {} cannot be restored: {reason}", backup.short_id())))?;
+    Ok((file, backup.at))
+}
+
+/// The node for a service whose volumes were lost with all servers: a suitable one whose repository has the newest backup, or
+/// the one with this ID. `None` for any other service, and for one that was never backed up.
+pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>) -> Result<Option<NodeId>, Refused> {
+    let state = core.read().await?;
+    let volumes = state.backed_up_volumes(service);
+    if volumes.is_empty() || !volumes.iter().all(|volume| is_lost(&state, volume)) {
+        return Ok(None);
+    }
+
+    let access = access(core, &state)?;
+
+    // A node that had the volumes earlier has older backups of them.
+    let last_backups = volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
+    let last_backup_at = last_backups.map(|last| last.at).max();
+    let is_candidate = |snapshot: &&Snapshot| {
+        volumes.contains(&snapshot.volume)
+            && id.map_or(Some(snapshot.at) >= last_backup_at, |id| snapshot.id.starts_with(id))
+    };
+
+    let mut candidates = Vec::new();
+    let mut reasons = Vec::new();
+    for node in core.sessions.workers().await {
+        match snapshots_on(core, node, &access).await {
+            Ok(all) => candidates
+                .extend(all.iter().filter(is_candidate).map(|snapshot| snapshot.at).max().map(|at| (at, node))),
+            Err(reason) => reasons.push(format!("{}: {reason}", state.node_name(node))),
+        }
+    }
+    if candidates.is_empty() && reasons.is_empty() && last_backup_at.is_none() {
+        return Ok(None);
+    }
+
+    let newest = candidates.iter().map(|(at, _)| *at).max();
+    candidates.retain(|(at, _)| Some(*at) == newest);
+    candidates.sort_by_key(|(_, node)| state.kept_on(*node).count());
+    for (_, node) in candidates {
+        let target = RestoreTarget { node: state.node_name(node), force: false };
+        match volume::restore_node(core, service, Some(target)).await {
+            Ok(node) => return Ok(node),
+            Err(refused) => reasons.push(refused.message),
+        }
+    }
+
+    reasons.insert(0, format!("no connected node both has this backup of {service} and can run the service"));
+    Err(conflict(reasons.join("; "), "join the machine that holds the repository, or select a node with `--node`"))
+}
+
+/// Whether the volume was lost with all servers, and has not been restored since.
+fn is_lost(state: &State, volume: &VolumeName) -> bool {
+    state.backups.volumes.get(volume).is_some_and(|record| record.lost)
+        && state.volumes.get(volume).is_some_and(|record| record.status == VolumeStatus::Lost)
+}
+
+/// Describes the keys needed, besides the repository, to restore the cluster from these backups.
+pub fn describe_keys(core: &Core) -> String {
+    format!(
+        "To restore the cluster after losing all servers, you need two keys. Store both outside the cluster: the \
+         repository key, which `orca backup key` displays, and the cluster's unseal key, which is {}.",
+        unseal_key(core)
+    )
+}
+
+/// The location of the unseal key, as a phrase that follows "it is".
+pub fn unseal_key(core: &Core) -> String {
+    let server = core.raft.state().node_name(core.raft.id().node());
+    match &core.unseal {
+        Origin::File(path) => format!("in {} on {server}", path.display()),
+        Origin::Variable => format!("in the environment of `orca server` on {server}"),
+        Origin::Server => {
+            "in a file on the server where the cluster was created (`orca doctor` on that server shows the path)".into()
+        }
+    }
+}

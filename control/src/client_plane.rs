@@ -1,0 +1,258 @@
+//! Serves the QUIC connections of clients: identifies the caller of each request and calls its handler.
+
+pub mod forward;
+mod streaming;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use orca_model::secret::TokenId;
+use orca_model::version::ClusterVersion;
+use orca_wire::cause::chain;
+use orca_wire::message::client::{Reason, Request, Response};
+use orca_wire::message::downgrade::Downgrade;
+use orca_wire::message::volume::VolumeRequest;
+use orca_wire::stream::StreamError;
+use orca_wire::{Connection, Peer, Stream};
+use tracing::debug;
+
+use self::streaming::{reply, send_items, send_mapped_items};
+use crate::api::{
+    ask, backup, build, certificate, deploy, doctor, exec, image, logs, metrics, node, notify, preview, secret,
+    service, status, token, update, volume,
+};
+use crate::auth::{self, Caller};
+use crate::clock::now;
+use crate::core::{Core, stale, version};
+use crate::refusal::{blob_refusal, invalid, new_refusal, unauthenticated};
+use crate::webhook;
+
+/// The token that authenticated a connection of the client plane.
+pub fn connection_token(connection: &Connection) -> Option<&TokenId> {
+    match (connection.peer(), connection.token()) {
+        (Peer::User { token }, _) | (Peer::Anonymous, Some(token)) => Some(token),
+        (Peer::Anonymous, None) | (Peer::Node { .. }, _) => None,
+    }
+}
+
+/// Serves one connection of the client plane until it closes or its token becomes invalid.
+pub async fn serve(core: Arc<Core>, token: TokenId, connection: Connection) {
+    let source = connection.remote_address();
+    let client_version = connection.agreed().cluster_version();
+
+    let handler_core = core.clone();
+    let handler_token = token.clone();
+    let handler_connection = connection.clone();
+    let serving = connection.serve(move |request: Request, stream| {
+        let core = handler_core.clone();
+        let token = handler_token.clone();
+        let admitted = version::admit(&core, &handler_connection, &request);
+        async move {
+            let result = match admitted {
+                Ok(()) => forward::route_request(&core, &token, source, client_version, request, stream).await,
+                Err(refused) => reply(stream, Err(refused)).await,
+            };
+            if let Err(error) = result {
+                debug!(%source, error = chain(&error), "request aborted");
+            }
+        }
+    });
+
+    tokio::select! {
+        end = serving => debug!(%source, %end, "client connection closed"),
+        () = core.wait_for_revocation(&token) => connection.close("the token was revoked or has expired"),
+    }
+}
+
+/// Executes one request for the holder of a token. The token's current permissions are looked up here for every caller.
+pub async fn execute_with_token(
+    core: &Arc<Core>,
+    token: &TokenId,
+    source: SocketAddr,
+    client_version: ClusterVersion,
+    request: Request,
+    mut stream: Stream,
+) -> Result<(), StreamError> {
+    let state = core.raft.state();
+    if state.join_tokens.contains_key(token) {
+        let result = match request {
+            Request::Join(join) => node::join(core, token, source, *join).await,
+            _ => Err(new_refusal(
+                Reason::Unauthorised,
+                "a join token can only be used to join a machine to the cluster".to_owned(),
+                None,
+            )),
+        };
+        return reply(stream, result).await;
+    }
+
+    let caller = match auth::identify(&state, token, source, now()) {
+        Ok(caller) => caller,
+        Err(error) => return stream.answer(&Response::Refused(unauthenticated(error))).await,
+    };
+
+    match request {
+        Request::Stale(read) if read.allows_stale() => {
+            stream.send(&Response::Stale(stale::staleness(core))).await?;
+            stale::scope(Box::pin(dispatch(core, &caller, client_version, *read, stream))).await
+        }
+        request => Box::pin(dispatch(core, &caller, client_version, request, stream)).await,
+    }
+}
+
+/// Calls the handler of a request and sends its response.
+async fn dispatch(
+    core: &Arc<Core>,
+    caller: &Caller,
+    client_version: ClusterVersion,
+    request: Request,
+    stream: Stream,
+) -> Result<(), StreamError> {
+    // Shutdown does not wait for requests that run until the client disconnects.
+    let _in_flight = (!request.is_lasting()).then(|| core.in_flight_requests.token());
+
+    let result = match request {
+        Request::Plan(deploy) => deploy::plan(core, caller, deploy).await,
+        Request::Deploy(deploy) => deploy::deploy(core, caller, deploy).await,
+        Request::MissingModules { digests } => deploy::missing_modules(core, caller, digests),
+        Request::PutModule { digest, size } => return receive_module(core, caller, &digest, size, stream).await,
+        Request::PushImage { name } => return Box::pin(image::push(core, caller, &name, stream)).await,
+        Request::Build(request) => return Box::pin(build::serve(core, caller, *request, stream)).await,
+        Request::Cleanup { dry_run, recent } => {
+            return send_items(stream, image::cleanup(core, caller, dry_run, recent).await).await;
+        }
+        Request::PlanSettings(settings) => service::plan_settings(core, caller, settings).await,
+        Request::SetSettings(settings) => service::set_settings(core, caller, settings).await,
+        Request::Status { service } => status::status(core, caller, service).await,
+        Request::Watch { services, changes } => {
+            let progress = status::watch(core, caller, services, changes).await;
+            return send_mapped_items(stream, progress, move |progress| progress.for_client(client_version)).await;
+        }
+        Request::Why { service } => status::why(core, caller, service).await,
+        Request::History { service } => status::history(core, caller, service).await,
+        Request::Metrics { subject } => metrics::history(core, caller, subject).await,
+        Request::Nodes => status::nodes(core, caller).await,
+        Request::Events(query) => {
+            let events = status::events::events(core, caller, query).await;
+            return send_mapped_items(stream, events, move |event| event.for_client(client_version)).await;
+        }
+        Request::Logs(query) => return send_items(stream, logs::logs(core, caller, query).await).await,
+        Request::Exec(exec) => return exec::exec(core, caller, exec, stream).await,
+        Request::Connect(connect) => return exec::connect(core, caller, connect, stream).await,
+        Request::Scale { service, replicas, allow_empty_volumes } => {
+            service::scale(core, caller, service, replicas, allow_empty_volumes).await
+        }
+        Request::Stop { service } => service::stop(core, caller, service).await,
+        Request::Start { service } => service::start(core, caller, service).await,
+        Request::SetMaintenance { service, enabled } => service::set_maintenance(core, caller, service, enabled).await,
+        Request::Restart { service } => service::restart(core, caller, service).await,
+        Request::Redeploy { service } => service::redeploy(core, caller, service).await,
+        Request::Remove { service, volumes } => service::remove(core, caller, service, volumes).await,
+        Request::RunOnce { service, command, attach, input } => {
+            service::run_once(core, caller, service, command, attach, input).await
+        }
+        Request::Attach { service, attempt, resume } => {
+            return exec::attach::attach(core, caller, &service, attempt, resume, stream).await;
+        }
+        Request::StopAttempt { service, attempt } => service::stop_attempt(core, caller, service, attempt).await,
+        Request::Attempts { service } => status::attempts(core, caller, service).await,
+        Request::Promote { service } => service::promote(core, caller, service).await,
+        Request::Rollback { service, to, allow_empty_volumes } => {
+            service::rollback(core, caller, service, to, allow_empty_volumes).await
+        }
+        Request::SetSecrets { secrets } => secret::set(core, caller, secrets).await,
+        Request::SetBinarySecret { name, value } => secret::set_bytes(core, caller, name, value.0).await,
+        Request::ListSecrets { project } => secret::list(core, caller, project).await,
+        Request::RemoveSecret { name } => secret::remove(core, caller, name).await,
+        Request::RotateSecrets { project } => secret::rotate(core, caller, project).await,
+        Request::CreateToken(create) => token::create(core, caller, create).await,
+        Request::ListTokens => token::list(core, caller).await,
+        Request::RevokeToken { id } => token::revoke(core, caller, id).await,
+        Request::Join(_) => Err(invalid("joining a machine requires a join token".to_owned(), None)),
+        Request::CreateJoinToken { role, expires } => node::create_join_token(core, caller, role, expires).await,
+        Request::SetNodeDuty { node, duty } => node::set_availability(core, caller, &node, duty).await,
+        Request::PlanRebalance => node::rebalance::plan(core, caller).await,
+        Request::Rebalance { targets } => node::rebalance::start(core, caller, targets).await,
+        Request::Moves => node::rebalance::progress(core, caller).await,
+        Request::TurnDataPlane { node, on } => node::switch_dataplane(core, caller, &node, on).await,
+        Request::RemoveNode { node } => node::remove(core, caller, &node).await,
+        Request::SaveSnapshot => return backup::snapshot::save(core, caller, stream).await,
+        Request::ReadStateBackup { backup } => {
+            return backup::snapshot::read_backup(core, caller, backup, stream).await;
+        }
+        Request::Certificates => certificate::list(core, caller).await,
+        Request::RetryCertificates { host } => certificate::retry(core, caller, host).await,
+        Request::AddWebhook(new) => webhook::add(core, caller, *new).await,
+        Request::ListWebhooks => webhook::list(core, caller).await,
+        Request::EditWebhook { webhook, settings } => webhook::edit::edit(core, caller, &webhook, *settings).await,
+        Request::RemoveWebhook { webhook } => webhook::remove(core, caller, &webhook).await,
+        Request::TestWebhook { webhook, deploy } => webhook::test(core, caller, &webhook, deploy).await,
+        Request::Update(request) => {
+            let mut stream = stream;
+            let response = Box::pin(update::handle(core, caller, request, &mut stream)).await;
+            return reply(stream, response).await;
+        }
+        Request::UpdateSource => status::update_source(core, caller),
+        Request::Previews => preview::list(core, caller).await,
+        Request::PutPreview(request) => preview::put(core, caller, request).await,
+        Request::RemovePreview { project } => preview::remove(core, caller, project).await,
+        Request::TestNotify => notify::test(core, caller).await,
+        Request::Stale(_) => {
+            Err(invalid("this request needs a leader".to_owned(), Some("send it as an ordinary request")))
+        }
+        Request::Whoami => token::whoami(core, caller),
+        Request::Doctor => doctor::doctor(core, caller).await,
+        Request::Spec { service } => status::spec(core, caller, service).await,
+        Request::Ask(question) => ask::ask(core, caller, *question).await,
+        Request::Generate(request) => ask::generate(core, caller, request).await,
+        Request::Volume(VolumeRequest::List) => volume::list(core, caller).await,
+        Request::Volume(VolumeRequest::Remove(deletion)) => volume::remove(core, caller, deletion).await,
+        Request::Volume(VolumeRequest::Rename { volume, to }) => volume::rename(core, caller, volume, to).await,
+        Request::Volume(VolumeRequest::PlanMove { volume, to }) => {
+            volume::plan_move(core, caller, &volume, to.as_deref()).await
+        }
+        Request::Volume(VolumeRequest::Find { names }) => {
+            return send_items(stream, Box::pin(volume::seed::find(core, caller, &names)).await).await;
+        }
+        Request::Volume(VolumeRequest::Seed(seed)) => {
+            return Box::pin(volume::seed::run(core, caller, &seed, stream)).await;
+        }
+        Request::Volume(VolumeRequest::Move { volume, to }) => {
+            return send_items(stream, volume::start_move(core, caller, volume, to)).await;
+        }
+        Request::Backups => backup::list(core, caller).await,
+        Request::CreateBackup { service, exclude } => {
+            return send_items(stream, backup::create(core, caller, service, exclude)).await;
+        }
+        Request::RestoreBackup { service, snapshot, target } => {
+            return send_items(stream, backup::restore(core, caller, service, snapshot, target)).await;
+        }
+        Request::DrillBackups { service } => return send_items(stream, backup::drill(core, caller, service)).await,
+        Request::BackupKey { set } => backup::key(core, caller, set).await,
+    };
+
+    reply(stream, result.map(|response| response.for_client(client_version))).await
+}
+
+async fn receive_module(
+    core: &Core,
+    caller: &Caller,
+    digest: &str,
+    size: u64,
+    mut stream: Stream,
+) -> Result<(), StreamError> {
+    let mut upload = match deploy::receive_module(core, caller, digest, size).await {
+        Ok(upload) => upload,
+        Err(refused) => return stream.answer(&Response::Refused(refused)).await,
+    };
+
+    while !upload.is_complete() {
+        let Some(bytes) = stream.next_bytes().await? else { break };
+        if let Err(error) = upload.push(&bytes).await {
+            return stream.answer(&Response::Refused(blob_refusal(error))).await;
+        }
+    }
+
+    let result = deploy::store_module(core, upload).await;
+    stream.answer(&result.unwrap_or_else(Response::Refused)).await
+}

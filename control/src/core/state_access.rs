@@ -1,0 +1,225 @@
+//! The methods of [`Core`] through which handlers check permissions, read the replicated state and propose changes.
+//! Reads and proposals need the leader, so they wait briefly for an election to finish before they fail.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use orca_cluster::apply::limited::exceeded_limit;
+use orca_model::command::{Applied, Command, Entry, Refusal};
+use orca_model::id::NodeId;
+use orca_model::limit::Limits;
+use orca_model::secret::TokenId;
+use orca_model::state::State;
+use orca_wire::Stream;
+use orca_wire::message::agent::AgentRpc;
+use orca_wire::message::client::{Reason, Refused};
+use tokio::time::timeout;
+
+use super::{Changed, Core, stale, version};
+use crate::auth::{self, Caller, Object, Verb};
+use crate::clock::{now, steady};
+use crate::leader::Overview;
+use crate::raft::{LeaderLocation, ProposeError, ReadError, UnknownOutcome};
+use crate::refusal::{control_plane_stopped, invalid, new_refusal, no_quorum, refused};
+use crate::session::AgentRpcError;
+
+/// How long a request waits for this node to become the leader, just after a start or during an election.
+const LEADER_DEADLINE: Duration = Duration::from_secs(3);
+
+/// How long a proposal is awaited after this node has lost leadership.
+const LEADERSHIP_LOSS_GRACE: Duration = Duration::from_millis(500);
+
+/// The longest interval between checks of a token's expiry, however distant it is.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
+
+impl Core {
+    /// Opens an RPC stream to the agent of a node.
+    pub async fn call_agent(&self, node: NodeId, request: &AgentRpc) -> Result<Stream, AgentRpcError> {
+        let name = self.raft.state().node_name(node);
+        self.sessions.rpc(node, &name, request).await
+    }
+
+    /// Checks the caller's permission. A denial is also recorded in [`Core::refusals`].
+    pub fn authorise(&self, caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Refused> {
+        let state = self.raft.state();
+        // A preview requires the same permissions as its original project, because it has that project's secrets.
+        let object = match object {
+            Object::Project(project) => Object::Project(state.owner(project)),
+            Object::Cluster => object,
+        };
+        self.authorise_name(caller, verb, object)
+    }
+
+    /// As [`authorise`](Core::authorise), without the rights of a preview's original: for credentials, which outlive a
+    /// preview and then apply to the next project of its name.
+    pub fn authorise_name(&self, caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Refused> {
+        auth::authorise(caller, verb, object).map_err(|denied| {
+            self.refusals.denied(caller, &denied, now());
+            Refused {
+                reason: Reason::Unauthorised,
+                message: denied.to_string(),
+                hint: Some("`orca token create` creates a token with another role or project".to_owned()),
+                unfit: Vec::new(),
+            }
+        })
+    }
+
+    /// The current overview, for which only the leader has enough information. A [stale] read gets the local state
+    /// without reports.
+    pub async fn overview(&self) -> Result<Overview, Refused> {
+        if stale::is_active() {
+            return Ok(stale::overview(self));
+        }
+
+        let mut overviews = self.overview.clone();
+        let leader_overview = timeout(LEADER_DEADLINE, overviews.wait_for(|overview| overview.term.is_some())).await;
+        let overview = match leader_overview {
+            Ok(Ok(overview)) => Overview::clone(&overview),
+            Ok(Err(_)) | Err(_) => return Err(self.not_leader_error()),
+        };
+
+        // The overview dates from the last decision; a change that was just acknowledged may be newer.
+        Ok(Overview { state: self.raft.state(), ..overview })
+    }
+
+    /// The state, including every change acknowledged before this call. A [stale] read gets the local state.
+    pub async fn read(&self) -> Result<Arc<State>, Refused> {
+        if stale::is_active() {
+            return Ok(self.raft.state());
+        }
+
+        self.wait_for_leadership().await?;
+        let mut leadership = self.raft.leadership();
+        let state = tokio::select! {
+            biased;
+            state = self.raft.read() => state,
+            // The other servers have probably elected a leader by now. The refusal sends the client to them.
+            Ok(_) = leadership.wait_for(Option::is_none) => return Err(self.not_leader_error()),
+        };
+
+        state.map_err(|error| match error {
+            ReadError::NotLeader { .. } | ReadError::NoQuorum => no_quorum(error.to_string()),
+            ReadError::Fatal(fatal) => control_plane_stopped(&fatal),
+        })
+    }
+
+    /// Commits a command through Raft and returns its result.
+    pub async fn propose(&self, caller: &Caller, command: Command) -> Result<Changed, Refused> {
+        let applied = self.apply(caller, command).await?;
+        applied.map_err(refused)
+    }
+
+    /// As [`propose`](Core::propose), for callers that act on some refusals.
+    pub async fn apply(&self, caller: &Caller, command: Command) -> Result<Result<Changed, Refusal>, Refused> {
+        self.wait_for_leadership().await?;
+        self.proposals.fetch_add(1, Ordering::Relaxed);
+
+        // For a push, the commit is the relevant source.
+        let source = caller.push.is_none().then(|| caller.source.to_string());
+        // All other refusals are decided when the command is applied from the log.
+        if let Err(refusal) = self.check_limits(&self.raft.state(), &command) {
+            return Ok(Err(refusal));
+        }
+
+        let command = Limits::IN_ENTRIES.hold(command);
+        let entry = Entry { at: steady(), actor: caller.actor(), source, command };
+        let proposed = tokio::select! {
+            proposed = self.raft.propose(entry) => proposed,
+            () = self.leadership_lost() => Err(ProposeError::Unknown(UnknownOutcome::LeaderChanged)),
+        };
+
+        let committed = proposed.map_err(|error| match &error {
+            ProposeError::NotLeader { .. } | ProposeError::NoQuorum => no_quorum(error.to_string()),
+            ProposeError::Unknown(_) => new_refusal(Reason::TimedOut, error.to_string(), None),
+            ProposeError::TooLarge { .. } => invalid(error.to_string(), Some("deploy fewer services at a time")),
+            ProposeError::Unsupported(error) => version::unsupported(self, *error),
+            ProposeError::Fatal(fatal) => control_plane_stopped(fatal),
+        })?;
+
+        Ok(match committed.applied {
+            Applied::Done { generation, detail } => Ok(Changed { generation, detail: Some(detail) }),
+            Applied::Unchanged { generation } => Ok(Changed { generation, detail: None }),
+            Applied::Refused(refusal) => Err(refusal),
+        })
+    }
+
+    /// Refuses a command that would exceed one of the cluster's limits.
+    pub fn check_limits(&self, state: &State, command: &Command) -> Result<(), Refusal> {
+        let mut sizes = self.service_sizes.lock().unwrap_or_else(PoisonError::into_inner);
+        match exceeded_limit(&Limits::OURS, state, command, &mut sizes) {
+            Some(refusal @ Refusal::TooMuch(_)) => Err(refusal),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Resolves shortly after this node has lost leadership. The next leader then commits or discards its proposals.
+    pub async fn leadership_lost(&self) {
+        let mut leadership = self.raft.leadership();
+        loop {
+            // If Raft stops, the proposal reports the error.
+            if leadership.wait_for(Option::is_none).await.is_err() {
+                std::future::pending::<()>().await;
+            }
+            if timeout(LEADERSHIP_LOSS_GRACE, leadership.wait_for(Option::is_some)).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// The location of the leader; waits briefly for one.
+    pub async fn leader(&self) -> Result<LeaderLocation, Refused> {
+        let leader = timeout(LEADER_DEADLINE, self.raft.leader()).await;
+        leader.ok().flatten().ok_or_else(|| self.not_leader_error())
+    }
+
+    /// Waits briefly for this node to become the leader.
+    pub async fn wait_for_leadership(&self) -> Result<(), Refused> {
+        let mut leadership = self.raft.leadership();
+        match timeout(LEADER_DEADLINE, leadership.wait_for(Option::is_some)).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(self.not_leader_error()),
+        }
+    }
+
+    fn not_leader_error(&self) -> Refused {
+        if let Some(fatal) = self.raft.store_failure() {
+            return control_plane_stopped(&fatal);
+        }
+
+        let leader = self.raft.metrics().leader;
+        let leader_member = self.raft.members().into_iter().find(|member| Some(member.id) == leader);
+        match leader_member {
+            Some(leader) if leader.id != self.raft.id() => no_quorum(format!(
+                "this node is not the leader; send the request to {} at {}",
+                leader.name, leader.address
+            )),
+            Some(_) | None => no_quorum("the control nodes currently have no leader; try again".to_owned()),
+        }
+    }
+
+    /// Resolves when the caller's token is no longer valid.
+    pub async fn wait_for_revocation(&self, token: &TokenId) {
+        let mut states = self.raft.watch();
+        loop {
+            let expires = {
+                let state = states.borrow_and_update();
+                let join_token_expiry = state.join_tokens.get(token).map(|record| Some(record.expires));
+                let valid_token = state.tokens.get(token).filter(|record| auth::is_unexpired(record, now()));
+                match join_token_expiry.or(valid_token.map(|record| record.expires)) {
+                    Some(expires) => expires,
+                    None => return,
+                }
+            };
+
+            let delay = expires.map_or(EXPIRY_CHECK_INTERVAL, |at| at.since(now()).min(EXPIRY_CHECK_INTERVAL));
+            tokio::select! {
+                changed = states.changed() => if changed.is_err() {
+                    // Raft has stopped, which does not invalidate the token.
+                    std::future::pending::<()>().await;
+                },
+                () = tokio::time::sleep(delay) => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,628 @@
+//! Fetches a branch with the `git` binary. The content of the repository and its URL are both untrusted, so Git runs
+//! with fixed options: no external configuration, hooks, submodules, filters or symbolic links, only the protocol of
+//! the URL, and no private addresses unless an administrator has allowed the host. Git is given the IP address that was
+//! checked, so a second DNS lookup cannot bypass the check.
+//!
+//! Fetches are shallow. The history is deepened only until it contains the last deployed commit.
+
+mod links;
+mod tunnel;
+
+use std::ffi::OsStr;
+use std::fmt::Write as _;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use orca_model::spec::gitops::GitOps;
+use orca_model::time::Timestamp;
+use orca_model::webhook::Relation;
+use orca_model::webhook::delivery::Commit;
+use orca_model::webhook::repo::{Branch, Repo, Scheme};
+use orca_outbound::is_public;
+use tokio::process::Command;
+use tokio::time::timeout;
+use tracing::debug;
+use zeroize::Zeroizing;
+
+use self::tunnel::Tunnel;
+use crate::core::Core;
+use crate::pki::vault::Secret;
+
+/// The timeout for a fetch.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for local Git commands.
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The size limit for one fetch, and for the files of one commit.
+const BYTES_MAX: u64 = 200 << 20;
+const FILES_MAX: usize = 50_000;
+/// The maximum length of a quoted Git error.
+const ERROR_LENGTH_MAX: usize = 300;
+/// The version in Ubuntu 22.04.
+const VERSION_MIN: (u32, u32) = (2, 34);
+/// The first version with `http.curloptResolve`. Older ones connect through a [`Tunnel`].
+const VERSION_RESOLVE: (u32, u32) = (2, 37);
+/// The depths at which the last deployed commit is searched. After the last one, the branch counts as rewritten.
+const DEPTHS: [u32; 5] = [4, 32, 256, 2_048, 16_384];
+/// The depth to which a pushed commit is searched. Only pushes that arrive concurrently separate it from the head.
+const PUSHED_DEPTH_MAX: u32 = 256;
+/// A file in the mirror with the two commits of the last unsuccessful search, so that polls do not repeat it.
+const REWRITTEN_FILE: &str = "rewritten";
+/// The user name for a credential that has none.
+const USER_DEFAULT: &[u8] = b"x-access-token";
+/// The prefix of a symbolic link's line in `git ls-tree`.
+const LINK_MODE: &[u8] = b"120000 ";
+/// The branch's ref in the mirror.
+const REFERENCE: &str = "refs/heads/followed";
+
+#[derive(Debug, thiserror::Error)]
+pub enum GitError {
+    #[error("`git` cannot be run on this server; install it (Debian: apt-get install git)")]
+    Missing,
+    #[error("git on this server is older than {}.{}; update it", VERSION_MIN.0, VERSION_MIN.1)]
+    TooOld,
+    #[error("{0}")]
+    Refused(String),
+    #[error("{host} cannot be resolved")]
+    Unresolved {
+        host: String,
+        #[source]
+        source: io::Error,
+    },
+    #[error(
+        "{host} has no public address; if it is your own Git host, an administrator can add it to `allow_hosts` \
+         under [gitops] in cluster.toml"
+    )]
+    Private { host: String },
+    #[error("{repo} cannot be fetched: {why}")]
+    Fetch { repo: Repo, why: String },
+    #[error("{repo} cannot be fetched: its host redirects to another address; use the clone URL that the host shows")]
+    Redirected { repo: Repo },
+    #[error(
+        "the SSH host key of {host} has changed, so another machine may be impersonating it; if the key was changed \
+         on purpose, run this on each server: ssh-keygen -R {host} -f {}",
+        .known_hosts.display()
+    )]
+    OtherKey { host: String, known_hosts: PathBuf },
+    #[error("fetching {repo} took longer than {} s", FETCH_TIMEOUT.as_secs())]
+    Slow { repo: Repo },
+    #[error("the repository has more than {FILES_MAX} files or is larger than {} MiB", BYTES_MAX >> 20)]
+    TooLarge,
+    #[error("git failed: {0}")]
+    Failed(String),
+    #[error("cannot write the repository mirror")]
+    Write(#[from] io::Error),
+}
+
+/// The source to fetch and the credential to use.
+#[derive(Clone, Copy)]
+pub struct FetchRequest<'a> {
+    pub repo: &'a Repo,
+    pub branch: &'a Branch,
+    pub credential: Option<&'a Secret>,
+    pub rules: &'a GitOps,
+}
+
+/// The head of a branch, and its place in the history.
+#[derive(Debug)]
+pub struct Fetched {
+    pub commit: Commit,
+    /// The relation to the last deployed commit.
+    pub relation: Relation,
+    /// False if a commit was announced, and is neither the head nor one of its ancestors.
+    pub has_pushed: bool,
+}
+
+/// A local copy of a repository's branch, which makes later fetches incremental.
+#[derive(Debug)]
+pub struct Mirror {
+    directory: PathBuf,
+}
+
+/// The files of one commit. They are deleted on drop.
+#[derive(Debug)]
+pub struct Tree {
+    /// The directory that contains `root`.
+    parent: PathBuf,
+    pub root: PathBuf,
+}
+
+impl Drop for Tree {
+    fn drop(&mut self) {
+        // Any leftovers are removed with the mirror.
+        let _ = std::fs::remove_dir_all(&self.parent);
+    }
+}
+
+/// A temporary directory that is deleted on drop.
+#[derive(Debug)]
+pub struct Scratch(pub PathBuf);
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_dir_all(&self.0) {
+            debug!(%error, "cannot remove a repository mirror");
+        }
+    }
+}
+
+/// The directory that contains all mirrors.
+pub fn directory(core: &Core) -> PathBuf {
+    core.data_dir.join("git")
+}
+
+impl Mirror {
+    pub fn at(directory: PathBuf) -> Mirror {
+        Mirror { directory }
+    }
+
+    /// Fetches the branch, and locates the last deployed commit and the pushed one in its history.
+    pub async fn fetch(
+        &self,
+        request: FetchRequest<'_>,
+        last: Option<&str>,
+        pushed: Option<&str>,
+    ) -> Result<Fetched, GitError> {
+        if let Some(reason) = request.rules.refuses(request.repo) {
+            return Err(GitError::Refused(reason));
+        }
+
+        let fetched = self.search(request, last, pushed).await;
+        if fetched.is_err() {
+            // Leftovers of an interrupted fetch would block the next one.
+            let _ = tokio::fs::remove_dir_all(&self.directory).await;
+        }
+        fetched
+    }
+
+    async fn search(
+        &self,
+        request: FetchRequest<'_>,
+        last: Option<&str>,
+        pushed: Option<&str>,
+    ) -> Result<Fetched, GitError> {
+        let version = self.prepare().await?;
+        self.fetch_to_depth(request, version, 1).await?;
+        let mut fetched = self.locate(last, pushed).await?;
+
+        let marker = self.directory.join(REWRITTEN_FILE);
+        let searched = tokio::fs::read_to_string(&marker).await.unwrap_or_default();
+        let search_key = |head: &Commit| format!("{} {}", last.unwrap_or_default(), head.id);
+        for depth in DEPTHS {
+            let lacks_last = fetched.relation == Relation::Rewritten && searched != search_key(&fetched.commit);
+            let lacks_pushed = !fetched.has_pushed && depth <= PUSHED_DEPTH_MAX;
+            let is_complete = !self.directory.join("shallow").exists();
+            if is_complete || !(lacks_last || lacks_pushed) {
+                break;
+            }
+            match self.fetch_to_depth(request, version, depth).await {
+                Ok(()) => fetched = self.locate(last, pushed).await?,
+                Err(GitError::TooLarge) => break,
+                Err(error) => return Err(error),
+            }
+        }
+
+        if fetched.relation == Relation::Rewritten {
+            tokio::fs::write(&marker, search_key(&fetched.commit)).await?;
+        }
+        Ok(fetched)
+    }
+
+    async fn locate(&self, last: Option<&str>, pushed: Option<&str>) -> Result<Fetched, GitError> {
+        let commit = self.commit(REFERENCE).await?;
+        let relation = self.relation(last, &commit.id).await?;
+        let has_pushed = match self.relation(pushed, &commit.id).await? {
+            Relation::First | Relation::Same | Relation::Follows => true,
+            Relation::Precedes | Relation::Rewritten => false,
+        };
+        Ok(Fetched { commit, relation, has_pushed })
+    }
+
+    async fn fetch_to_depth(&self, request: FetchRequest<'_>, version: (u32, u32), depth: u32) -> Result<(), GitError> {
+        let mut repo = request.repo.clone();
+        let mut depth = Some(depth);
+
+        // Each of the two retries removes its own condition, so the loop ends.
+        loop {
+            let result = Box::pin(self.fetch_once(FetchRequest { repo: &repo, ..request }, version, depth)).await;
+            match result {
+                // GitLab redirects URLs without the `.git` suffix.
+                Err(error @ GitError::Redirected { .. }) if !repo.as_str().ends_with(".git") => {
+                    repo = format!("{}.git", repo.as_str().trim_end_matches('/')).parse::<Repo>().map_err(|_| error)?;
+                }
+                // A plain web server can send only the whole history.
+                Err(GitError::Fetch { why: reason, .. })
+                    if depth.is_some() && reason.contains("does not support shallow") =>
+                {
+                    depth = None;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Creates the mirror if necessary, and returns Git's version.
+    async fn prepare(&self) -> Result<(u32, u32), GitError> {
+        let version = String::from_utf8_lossy(&self.run(&["version"]).await?).into_owned();
+        let mut numbers = version.split([' ', '.']).filter_map(|part| part.parse::<u32>().ok());
+        let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+        if version < VERSION_MIN {
+            return Err(GitError::TooOld);
+        }
+
+        // The mirror is never garbage-collected. It is re-created when it grows too large.
+        if self.size().await > 2 * BYTES_MAX {
+            tokio::fs::remove_dir_all(&self.directory).await?;
+        }
+        if !self.directory.join("HEAD").exists() {
+            tokio::fs::create_dir_all(&self.directory).await?;
+            self.run(&["init", "--quiet", "--bare", "--template="]).await?;
+        }
+        Ok(version)
+    }
+
+    async fn size(&self) -> u64 {
+        let directory = self.directory.clone();
+        tokio::task::spawn_blocking(move || directory_size(&directory)).await.unwrap_or_default()
+    }
+
+    /// The fetch command, without the arguments that select the source, and the tunnel that must run beside it.
+    async fn fetch_command(
+        &self,
+        request: FetchRequest<'_>,
+        version: (u32, u32),
+    ) -> Result<(Command, Option<Tunnel>), GitError> {
+        let FetchRequest { repo, credential, rules, .. } = request;
+        let address = resolve_allowed_address(repo, rules).await?;
+
+        let mut options = Vec::new();
+        let mut environment = Vec::new();
+        let mut tunnel = None;
+        match repo.scheme() {
+            Scheme::Https | Scheme::Http => {
+                let is_name = repo.host().parse::<IpAddr>().is_err();
+                if is_name && version >= VERSION_RESOLVE {
+                    let address = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
+                    options.push(format!("http.curloptResolve={}:{}:{address}", repo.host(), repo.port()));
+                } else if is_name && repo.scheme() == Scheme::Https {
+                    // Plain HTTP needs no tunnel: it requires an allowed host, which may have any address.
+                    let opened = Tunnel::open(SocketAddr::new(address, repo.port())).await?;
+                    options.push(format!("http.proxy=http://{}", opened.address()?));
+                    tunnel = Some(opened);
+                }
+                if let Some(credential) = credential {
+                    let login = Zeroizing::new(STANDARD.encode(&*basic_credentials(credential.expose())));
+                    // The header is not passed as an argument, because every user of the machine can read those.
+                    environment.push(("GIT_CONFIG_COUNT", "1".to_owned()));
+                    environment.push(("GIT_CONFIG_KEY_0", "http.extraHeader".to_owned()));
+                    environment.push(("GIT_CONFIG_VALUE_0", format!("Authorization: Basic {}", &*login)));
+                }
+            }
+            Scheme::Ssh => {
+                let mut ssh = format!(
+                    "ssh -F /dev/null -o BatchMode=yes -o ProxyCommand=none -o HostName={address} -o HostKeyAlias={} \
+                     -o StrictHostKeyChecking=accept-new -o ConnectTimeout=20 '-oUserKnownHostsFile=\"{}\"'",
+                    repo.host(),
+                    self.known_hosts().display(),
+                );
+                if let Some(key) = credential {
+                    let path = self.directory.join("identity");
+                    let _ = tokio::fs::remove_file(&path).await;
+                    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+                    io::Write::write_all(&mut file, &[key.expose().trim_ascii(), b"\n"].concat())?;
+                    let _ = write!(ssh, " -o IdentitiesOnly=yes -i '{}'", path.display()); // Writing to a String cannot fail.
+                }
+                environment.push(("GIT_SSH_COMMAND", ssh));
+            }
+        }
+
+        let mut command = self.command(&options);
+        let protocol = match repo.scheme() {
+            Scheme::Https => "https",
+            Scheme::Http => "http",
+            Scheme::Ssh => "ssh",
+        };
+        command.env("GIT_ALLOW_PROTOCOL", protocol).envs(environment);
+        Ok((command, tunnel))
+    }
+
+    async fn fetch_once(
+        &self,
+        request: FetchRequest<'_>,
+        version: (u32, u32),
+        depth: Option<u32>,
+    ) -> Result<(), GitError> {
+        let FetchRequest { repo, branch, .. } = request;
+        let size = self.size().await;
+        let (mut command, tunnel) = self.fetch_command(request, version).await?;
+        command.args(["fetch", "--quiet", "--force", "--no-tags", "--no-recurse-submodules", "--no-auto-maintenance"]);
+        command.args(depth.map(|depth| format!("--depth={depth}")));
+        command.args(["--", repo.as_str(), &format!("+refs/heads/{branch}:{REFERENCE}")]);
+
+        let tunnelling = async {
+            match tunnel {
+                Some(tunnel) => tunnel.run().await,
+                None => std::future::pending().await,
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            error = tunnelling => {
+                let reason = format!("cannot connect to {} port {}: {error}", repo.host(), repo.port());
+                Err(GitError::Fetch { repo: repo.clone(), why: reason })
+            }
+            result = timeout(FETCH_TIMEOUT, command.output()) => result.map_err(|_| GitError::Slow { repo: repo.clone() }),
+        };
+        let _ = tokio::fs::remove_file(self.directory.join("identity")).await;
+        let output = result??;
+
+        if output.status.success() {
+            return Ok(());
+        }
+        // Git does not report that a file has reached the size limit, but leaves the file behind.
+        if self.size().await >= size + BYTES_MAX {
+            return Err(GitError::TooLarge);
+        }
+        Err(classify_fetch_error(repo, &String::from_utf8_lossy(&output.stderr), &self.known_hosts()))
+    }
+
+    /// The keys of all hosts ever contacted over SSH.
+    fn known_hosts(&self) -> PathBuf {
+        self.directory.with_file_name("known_hosts")
+    }
+
+    /// The IDs of the branch's latest fetched commits. Each precedes its ancestors, whatever the commit times.
+    pub async fn history(&self) -> Result<Vec<String>, GitError> {
+        let count = format!("--max-count={}", DEPTHS[DEPTHS.len() - 1]);
+        let output = self.run(&["rev-list", "--topo-order", &count, REFERENCE, "--"]).await?;
+        Ok(String::from_utf8_lossy(&output).lines().map(str::to_owned).collect())
+    }
+
+    /// The details of a fetched commit, given its ID or a ref.
+    pub async fn commit(&self, revision: &str) -> Result<Commit, GitError> {
+        let format = "--format=%H%x00%an%x00%s%x00%ct";
+        let output = self.run(&["log", "-1", "--no-show-signature", format, revision, "--"]).await?;
+        let output = String::from_utf8_lossy(&output).into_owned();
+        let mut fields = output.trim_end().split('\0');
+        let id = fields.next().unwrap_or_default();
+        let author = fields.next().unwrap_or_default();
+        let subject = fields.next().unwrap_or_default();
+        let seconds = fields.next().unwrap_or_default();
+
+        let at = Timestamp(seconds.parse::<u64>().unwrap_or(0).saturating_mul(1_000));
+        Commit::new(id, author, subject, at).ok_or_else(|| GitError::Failed("the branch has no commit".to_owned()))
+    }
+
+    /// The relation of `head` to `last` in the part of the history that was fetched.
+    async fn relation(&self, last: Option<&str>, head: &str) -> Result<Relation, GitError> {
+        let Some(last) = last else { return Ok(Relation::First) };
+        if last == head {
+            return Ok(Relation::Same);
+        }
+        // A commit that is no longer in the mirror is not an ancestor of any commit.
+        for (old, new, relation) in [(last, head, Relation::Follows), (head, last, Relation::Precedes)] {
+            if self.output(&["merge-base", "--is-ancestor", old, new]).await?.status.success() {
+                return Ok(relation);
+            }
+        }
+        Ok(Relation::Rewritten)
+    }
+
+    /// Writes the commit's files into a directory named after the repository.
+    pub async fn check_out(&self, commit: &Commit, repo: &Repo) -> Result<Tree, GitError> {
+        let output = self.run(&["ls-tree", "-r", "-l", "-z", &commit.id]).await?;
+        let mut files = 0;
+        let mut bytes = 0;
+        let mut links = Vec::new();
+        for entry in output.split(|byte| *byte == 0).filter(|entry| !entry.is_empty()) {
+            let (metadata, path) = entry.split_at(entry.iter().position(|byte| *byte == b'\t').unwrap_or(entry.len()));
+            if metadata.starts_with(LINK_MODE) {
+                links.push(PathBuf::from(OsStr::from_bytes(path.get(1..).unwrap_or_default())));
+            }
+            // A submodule has no size and is not checked out.
+            let size =
+                str::from_utf8(metadata).ok().and_then(|metadata| metadata.split_whitespace().last()?.parse().ok());
+            files += 1;
+            bytes += size.unwrap_or(0u64);
+        }
+
+        if files > FILES_MAX || bytes > BYTES_MAX {
+            return Err(GitError::TooLarge);
+        }
+
+        let parent = self.directory.join("files");
+        let _ = tokio::fs::remove_dir_all(&parent).await;
+        let tree = Tree { root: parent.join(directory_name(repo)), parent };
+        tokio::fs::create_dir_all(&tree.root).await?;
+        let work_tree = format!("--work-tree={}", tree.root.display());
+        self.run(&[&work_tree, "checkout", "--quiet", "--force", &commit.id, "--", "."]).await?;
+
+        // The name of the root never starts with a dot.
+        let root = tree.root.clone();
+        let outside = tree.parent.join(".outside");
+        let restoring = tokio::task::spawn_blocking(move || links::restore(&root, &links, &outside));
+        restoring.await.map_err(io::Error::other)??;
+        Ok(tree)
+    }
+
+    /// Runs a Git command that must succeed, and returns its standard output.
+    async fn run(&self, arguments: &[&str]) -> Result<Vec<u8>, GitError> {
+        let output = self.output(arguments).await?;
+        match output.status.code() {
+            Some(0) => Ok(output.stdout),
+            // The shell's exit code for a command that is not found.
+            Some(127) => Err(GitError::Missing),
+            Some(_) | None => Err(GitError::Failed(error_line(&String::from_utf8_lossy(&output.stderr)))),
+        }
+    }
+
+    async fn output(&self, arguments: &[&str]) -> Result<Output, GitError> {
+        let result = timeout(LOCAL_TIMEOUT, self.command(&[]).args(arguments).output()).await;
+        Ok(result.map_err(|_| GitError::Failed(format!("timed out after {} s", LOCAL_TIMEOUT.as_secs())))??)
+    }
+
+    fn command(&self, options: &[String]) -> Command {
+        const OPTIONS: [&str; 9] = [
+            "core.hooksPath=/dev/null",
+            "core.symlinks=false",
+            // Older versions would run `false` as a hook.
+            "core.fsmonitor=",
+            "core.attributesFile=/dev/null",
+            "credential.helper=",
+            "http.followRedirects=false",
+            "http.lowSpeedLimit=1000",
+            "http.lowSpeedTime=20",
+            "gc.auto=0",
+        ];
+
+        let mut command = Command::new("/bin/sh");
+        // `ulimit -f` counts blocks of 512 bytes. A larger pack aborts the fetch.
+        let limited = format!("ulimit -f {}; exec git \"$@\"", BYTES_MAX / 512);
+        command.args(["-c", &limited, "git"]).arg("--git-dir").arg(&self.directory);
+        for option in OPTIONS.into_iter().chain(options.iter().map(String::as_str)) {
+            command.args(["-c", option]);
+        }
+
+        command
+            .env_clear()
+            .env("PATH", std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into()))
+            .env("HOME", &self.directory)
+            .env("LC_ALL", "C")
+            .env("GIT_CONFIG_NOSYSTEM", "1")
+            .env("GIT_CONFIG_GLOBAL", "/dev/null")
+            .env("GIT_ATTR_NOSYSTEM", "1")
+            .env("GIT_TERMINAL_PROMPT", "0")
+            .env("GIT_ALLOW_PROTOCOL", "")
+            .current_dir("/")
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
+        command
+    }
+}
+
+/// The name of the checkout directory, from which the project may take its name. A name that starts with a dot could
+/// refer to another directory, such as Git's own.
+fn directory_name(repo: &Repo) -> &str {
+    let name = repo.as_str().rsplit(['/', ':']).next().unwrap_or_default().trim_end_matches(".git");
+    if name.is_empty() || name.starts_with('.') { "repository" } else { name }
+}
+
+/// The `USER:TOKEN` of Basic authentication, from a credential in that form or a token alone.
+fn basic_credentials(credential: &[u8]) -> Zeroizing<Vec<u8>> {
+    let credential = credential.trim_ascii();
+    Zeroizing::new(match credential.contains(&b':') {
+        true => credential.to_vec(),
+        false => [USER_DEFAULT, b":".as_slice(), credential].concat(),
+    })
+}
+
+/// An address of the host that may be connected to.
+async fn resolve_allowed_address(repo: &Repo, rules: &GitOps) -> Result<IpAddr, GitError> {
+    let host = repo.host().to_owned();
+    let resolved = timeout(FETCH_TIMEOUT, tokio::net::lookup_host((repo.host(), repo.port()))).await;
+    let resolved = resolved.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let resolved: Vec<SocketAddr> = match resolved {
+        Ok(resolved) => resolved.collect(),
+        Err(source) => return Err(GitError::Unresolved { host, source }),
+    };
+
+    let is_allowed = |address: &IpAddr| rules.allows(&host) || is_public(*address);
+    // Many servers have no IPv6 route, and Git is given only one address.
+    let mut allowed: Vec<IpAddr> = resolved.iter().map(SocketAddr::ip).filter(is_allowed).collect();
+    allowed.sort_by_key(IpAddr::is_ipv6);
+    allowed.first().copied().ok_or(GitError::Private { host })
+}
+
+/// Classifies a failed fetch by the output of Git and SSH.
+fn classify_fetch_error(repo: &Repo, stderr: &str, known_hosts: &Path) -> GitError {
+    const LOGIN: &str = "it does not exist, or its host requires authentication; for a private repository, set \
+                         `credential` to a secret that contains a token, USER:TOKEN or an SSH key";
+    let contains_any = |texts: &[&str]| texts.iter().any(|text| stderr.contains(text));
+
+    if contains_any(&["HOST IDENTIFICATION HAS CHANGED"]) {
+        return GitError::OtherKey { host: repo.host().to_owned(), known_hosts: known_hosts.to_owned() };
+    }
+    if contains_any(&["returned error: 301", "returned error: 302", "returned error: 307", "returned error: 308"]) {
+        return GitError::Redirected { repo: repo.clone() };
+    }
+
+    let needs_login = contains_any(&["could not read Username", "Authentication failed", "Permission denied"]);
+    GitError::Fetch { repo: repo.clone(), why: if needs_login { LOGIN.to_owned() } else { error_line(stderr) } }
+}
+
+/// Extracts the line with the cause from Git's output. The elapsed time is removed, so that the same failure always has
+/// the same text.
+fn error_line(text: &str) -> String {
+    let lines = || text.lines().map(str::trim).filter(|line| !line.is_empty());
+    let fatal = lines().find_map(|line| line.strip_prefix("fatal: "));
+    // After this message of Git, the cause is in SSH's own line.
+    let fatal = fatal.filter(|line| !line.starts_with("Could not read from remote repository"));
+    let line = fatal.or_else(|| lines().next()).unwrap_or("no error output");
+
+    let timed = line.split_once(" after ").and_then(|(before, rest)| Some((before, rest.split_once(" ms")?)));
+    let line = match timed {
+        Some((before, (time, after))) if time.parse::<u64>().is_ok() => format!("{before}{after}"),
+        Some(_) | None => line.to_owned(),
+    };
+    line.chars().filter(|c| !c.is_control()).take(ERROR_LENGTH_MAX).collect()
+}
+
+fn directory_size(directory: &Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(directory) else { return 0 };
+    entries.flatten().map(entry_size).sum()
+}
+
+fn entry_size(entry: std::fs::DirEntry) -> u64 {
+    match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => directory_size(&entry.path()),
+        Ok(metadata) => metadata.len(),
+        Err(_) => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_checkout_directory_never_starts_with_a_dot() {
+        for (repo, name) in [
+            ("myorg/infra", "infra"),
+            ("git@git.example.com:ops/shop.git", "shop"),
+            ("https://git.example.com/ops/...git", "repository"),
+            ("https://git.example.com/ops/.git", "repository"),
+        ] {
+            assert_eq!(directory_name(&repo.parse().expect("an address")), name, "{repo}");
+        }
+    }
+
+    #[test]
+    fn a_credential_may_specify_the_user_name() {
+        assert_eq!(basic_credentials(b"abc\n").as_slice(), b"x-access-token:abc");
+        assert_eq!(basic_credentials(b"x-token-auth:abc\n").as_slice(), b"x-token-auth:abc");
+    }
+
+    #[test]
+    fn git_errors_are_reported_with_a_cause_and_a_next_step() {
+        let url = "https://git.example.com/ops/shop";
+        let repo: Repo = url.parse().expect("an address");
+        let message = |stderr: &str| classify_fetch_error(&repo, stderr, Path::new("/git/known_hosts")).to_string();
+        let prefix = format!("fatal: unable to access '{url}/': ");
+
+        assert!(message(&format!("{prefix}The requested URL returned error: 301")).contains("use the clone URL"));
+        let key = "@@@@@@@@@@\n@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @\n@@@@@@@@@@\n";
+        assert!(message(key).ends_with("ssh-keygen -R git.example.com -f /git/known_hosts"), "{}", message(key));
+        assert!(message("fatal: Authentication failed for 'x'").contains("`credential`"));
+
+        let unreachable =
+            |ms| message(&format!("{prefix}Failed to connect to git.example.com port 443 after {ms} ms: Refused"));
+        assert_eq!(unreachable(2), unreachable(31));
+        assert!(unreachable(2).ends_with("port 443: Refused"), "{}", unreachable(2));
+    }
+}

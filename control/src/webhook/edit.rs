@@ -1,0 +1,45 @@
+//! Changes the settings of a webhook. They pass the same checks as those of a new one.
+
+use orca_model::webhook::settings::WebhookSettings;
+use orca_model::webhook::{POLLED, WebhookTarget, WebhookUpdate};
+
+use super::{check_credential, check_encryption, check_role, check_ssh_key, find, propose_update, repository_path};
+use crate::auth::{Caller, Verb};
+use crate::core::{ApiResult, Core};
+use crate::refusal::invalid;
+
+pub async fn edit(core: &Core, caller: &Caller, name_or_id: &str, mut settings: WebhookSettings) -> ApiResult {
+    core.authorise(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
+    let state = core.read().await?;
+    let (id, webhook) = find(&state, caller, name_or_id)?;
+    if webhook.name == POLLED {
+        let message = format!("{POLLED} is not a webhook; it is the repository configured in cluster.toml");
+        return Err(invalid(message, Some("change [gitops] in cluster.toml, and deploy that file")));
+    }
+
+    match webhook.target {
+        WebhookTarget::Infra { .. } => {
+            check_encryption(&state, &settings.repo)?;
+            check_ssh_key(caller, &settings.repo, settings.credential.as_ref())?;
+            settings.path = repository_path(settings.path.as_deref())?;
+        }
+        WebhookTarget::Redeploy(_) if settings.path.is_none() && settings.credential.is_none() => {}
+        WebhookTarget::Redeploy(_) => {
+            let message = "a webhook that redeploys a service does not read a repository".to_owned();
+            return Err(invalid(message, Some("omit `path` and `credential`")));
+        }
+        // Its previews belong to the pull requests of one repository and branch.
+        WebhookTarget::Previews { .. } => {
+            let message = "a webhook for pull requests cannot be edited".to_owned();
+            return Err(invalid(message, Some("remove it, and create another with `orca webhooks add --previews`")));
+        }
+    }
+
+    // An unchanged credential is checked too, because another repository would receive it.
+    if let Some(name) = &settings.credential {
+        check_credential(core, caller, &state, name)?;
+    }
+    check_role(settings.role)?;
+
+    Ok(propose_update(core, caller, WebhookUpdate::Edit { id, settings: Box::new(settings) }).await?.response())
+}

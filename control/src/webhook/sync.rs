@@ -1,0 +1,182 @@
+//! Synchronizes the cluster with a Git repository after a push or a poll. [`orca_model::webhook`] decides which
+//! commits are new or due and which services may be pruned. The deploy is an ordinary one, authorized by the webhook's
+//! role. Each kind of deploy has a submodule; this module selects it and records the outcome.
+
+mod infra;
+pub mod preview;
+mod rebuild;
+mod redeploy;
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_model::command::Command;
+use orca_model::event::Actor;
+use orca_model::id::ServiceName;
+use orca_model::secret::{SecretName, TokenId};
+use orca_model::state::{Role, State};
+use orca_model::time::Timestamp;
+use orca_model::webhook::delivery::Commit;
+use orca_model::webhook::{Handled, POLLED, Pending, PushOutcome, SyncTrigger, Webhook, WebhookTarget, WebhookUpdate};
+use orca_wire::cause::chain;
+use orca_wire::message::client::{Reason, Refused};
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
+
+use self::infra::InfraSource;
+pub use self::infra::dry_run;
+use self::rebuild::rebuild;
+use self::redeploy::redeploy;
+use crate::api::volume::image_warnings;
+use crate::auth::Caller;
+use crate::core::{ApiResult, Core};
+use crate::git::{GitError, Mirror, directory};
+use crate::pki::vault::{SealContext, Secret};
+
+/// The delay before retrying a failed proposal.
+const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
+/// The delays before rereading a repository that was unreadable or does not have the pushed commit yet.
+const READ_PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(5), Duration::from_secs(20)];
+/// How long a push waits for its service's current rollout. A stuck rollout times out sooner.
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+/// Handles one push that a webhook has accepted.
+pub async fn push(core: Arc<Core>, id: TokenId, webhook: Webhook, pending: Pending) {
+    let original = webhook.clone();
+    let trigger = if pending.commit.is_some() { SyncTrigger::Push } else { SyncTrigger::Person };
+    let handled = match &webhook.target {
+        WebhookTarget::Redeploy(service) if has_build(&core.raft.state(), service) => {
+            Box::pin(rebuild(&core, &id, &webhook, service, pending.commit.as_ref())).await
+        }
+        WebhookTarget::Redeploy(service) => redeploy(&core, &id, &webhook, service, pending.commit.as_ref()).await,
+        WebhookTarget::Previews { .. } => return Box::pin(preview::update_next(&core, &id, &webhook)).await,
+        WebhookTarget::Infra { path } => {
+            let mirror = Mirror::at(directory(&core).join(id.as_str()));
+            let source = InfraSource { path: path.clone(), id: id.clone(), mirror, trigger, webhook };
+            let Some(handled) = source.sync_with_retries(&core, pending.commit.as_ref()).await else { return };
+            handled
+        }
+    };
+
+    info!(webhook = %id, outcome = handled.outcome, "push processed");
+    // After an edit, the commit belongs to another source, and its successors must not be compared with it.
+    if core.raft.state().webhooks.hooks.get(&id).is_some_and(|current| !current.has_source_of(&original)) {
+        return;
+    }
+    record_outcome(&core, Some(id), Some(pending.since), handled).await;
+}
+
+/// Synchronizes the `[gitops]` repository if it has changed or a sync was requested.
+pub async fn poll(core: Arc<Core>) {
+    let Some(webhook) = core.raft.state().polled() else { return };
+    let last = webhook.progress.last.clone();
+    let pending = webhook.progress.pending.clone();
+    let trigger = if pending.is_some() { SyncTrigger::Person } else { SyncTrigger::Poll };
+    let WebhookTarget::Infra { path } = webhook.target.clone() else { return };
+    let mirror = Mirror::at(directory(&core).join(POLLED));
+    let source = InfraSource { webhook, id: polled_id(), path, mirror, trigger };
+
+    // An unreadable repository is polled again anyway.
+    let result = Box::pin(source.sync(&core, None)).await;
+    let handled = result.unwrap_or_else(|error| handled(None, PushOutcome::Failed, chain(&error)));
+
+    // The settings may now name another source, to which this result does not apply.
+    let source_of = |webhook: &Webhook| (webhook.repo.clone(), webhook.branch.clone(), webhook.target.clone());
+    if core.raft.state().polled().as_ref().map(source_of) != Some(source_of(&source.webhook)) {
+        return;
+    }
+
+    // Most polls find no change, and those create no log entry.
+    let summary = |handled: &Handled| (handled.ending, handled.commit.clone(), handled.outcome.clone());
+    let is_same = last.as_ref().map(summary) == Some(summary(&handled));
+    if pending.is_some() || !is_same {
+        record_outcome(&core, None, pending.map(|pending| pending.since), handled).await;
+    }
+}
+
+/// The placeholder webhook ID for the `[gitops]` repository.
+pub fn polled_id() -> TokenId {
+    "gitops22".parse().expect("this is an ID")
+}
+
+/// Records the outcome in the cluster state.
+async fn record_outcome(core: &Core, id: Option<TokenId>, since: Option<Timestamp>, handled: Handled) {
+    let actor = handled.commit.as_ref().map_or(Actor::Orca, |commit| Actor::Push {
+        webhook: webhook_name(core, id.as_ref()),
+        commit: commit.id.clone(),
+        author: commit.author.clone(),
+    });
+    let caller = Caller {
+        token: polled_id(),
+        name: POLLED.to_owned(),
+        role: Role::Deployer,
+        project: None,
+        source: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0),
+        push: Some(actor),
+    };
+
+    propose_until_committed(core, &caller, WebhookUpdate::Finish { id, since, handled }).await;
+}
+
+/// The name of the webhook with this ID, or else that of the `[gitops]` repository.
+fn webhook_name(core: &Core, id: Option<&TokenId>) -> String {
+    let name = id.and_then(|id| Some(core.raft.state().webhooks.hooks.get(id)?.name.clone()));
+    name.unwrap_or_else(|| POLLED.to_owned())
+}
+
+/// Proposes a result, retrying as long as necessary.
+async fn propose_until_committed(core: &Core, caller: &Caller, update: WebhookUpdate) {
+    let command = Command::Webhook(Box::new(update));
+    while let Err(refused) = core.propose(caller, command.clone()).await {
+        warn!(%refused, "cannot record the result of a push");
+        sleep(PROPOSAL_PAUSE).await;
+    }
+}
+
+/// The record of a processed push: its commit, its status and a message for the user.
+fn handled(commit: Option<&Commit>, status: PushOutcome, outcome: String) -> Handled {
+    // The state machine sets the timestamp.
+    Handled { at: Timestamp::default(), commit: commit.cloned(), ending: status, outcome }
+}
+
+/// Whether Orca builds the image of this service.
+pub fn has_build(state: &State, name: &ServiceName) -> bool {
+    state.services.get(name).is_some_and(|deployed| deployed.spec().build.is_some())
+}
+
+/// Appends the warnings about the new images of the replaced services to the message.
+async fn with_image_warnings(core: &Core, outcome: String, replaced: &[ServiceName]) -> String {
+    let warnings = Box::pin(image_warnings::after_pull(core, replaced)).await;
+    warnings.iter().fold(outcome, |text, warning| format!("{text}; warning: {warning}"))
+}
+
+/// The error of a build includes its last lines of output.
+fn one_line(refused: &Refused) -> String {
+    refused.message.replace('\n', " | ")
+}
+
+/// Retries while the cluster is unavailable, so that an accepted push is not lost.
+async fn retry_while_unavailable<F: Future<Output = ApiResult>>(attempt: impl Fn() -> F) -> ApiResult {
+    let deadline = Instant::now() + ROLLOUT_TIMEOUT;
+    loop {
+        match attempt().await {
+            Err(Refused { reason: Reason::NoQuorum | Reason::TimedOut, message, .. }) if Instant::now() < deadline => {
+                debug!(message, "a push is waiting for the cluster");
+                sleep(PROPOSAL_PAUSE).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Decrypts the secret with which a repository is fetched.
+fn open_credential(core: &Core, state: &State, name: &SecretName) -> Result<Secret, GitError> {
+    let missing =
+        || GitError::Refused(format!("the secret {name}, which is the repository credential, does not exist"));
+    let (name, record) = state.credential(name).ok_or_else(missing)?;
+    let key = state.data_keys.get(&record.value.key).ok_or_else(missing)?;
+
+    let opened = core.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value);
+    opened.map_err(|error| GitError::Refused(chain(&error)))
+}

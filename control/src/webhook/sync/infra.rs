@@ -1,0 +1,393 @@
+//! Deploys the projects that are defined in a repository, as `orca deploy` would in a checkout of its branch. If the
+//! repository cannot be read, the push is retried until it can.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use orca_cluster::plan::webhook::may_prune;
+use orca_config::files::{ConfigLoadError, LoadedConfig, ReadOptions};
+use orca_model::command::put::{PutOutcome, ServiceOutcome};
+use orca_model::id::ServiceName;
+use orca_model::secret::TokenId;
+use orca_model::spec::gitops::GitOps;
+use orca_model::spec::{self, Project};
+use orca_model::state::{Role, State};
+use orca_model::time::Timestamp;
+use orca_model::webhook::delivery::Commit;
+use orca_model::webhook::{Handled, PushOutcome, Relation, SyncTrigger, Webhook, WebhookTarget, is_due};
+use orca_wire::cause::chain;
+use orca_wire::message::client::{Deploy, Reason, Refused, Response};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    READ_PAUSES, handled, one_line, open_credential, record_outcome, retry_while_unavailable, with_image_warnings,
+};
+use crate::api::build::Build;
+use crate::api::deploy;
+use crate::auth::Caller;
+use crate::core::Core;
+use crate::git::{FetchRequest, Fetched, GitError, Mirror, Scratch, Tree, directory};
+use crate::webhook::caller;
+
+/// The delays between retries of a push whose repository stayed unreadable. The last delay repeats. A host may be down
+/// for hours, and one that never recovers costs only an occasional request.
+const UNREADABLE_PAUSES: [Duration; 4] =
+    [Duration::from_secs(30), Duration::from_secs(60), Duration::from_secs(120), Duration::from_secs(300)];
+const UNREADABLE_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Maximum file errors to report. `orca plan` shows all.
+const PROBLEMS_MAX: usize = 3;
+
+/// A repository with projects, and the permissions for deploying them.
+pub struct InfraSource {
+    /// Acts on behalf of the user who pushed.
+    pub webhook: Webhook,
+    pub id: TokenId,
+    /// The directory with the projects, or `None` for the root of the repository.
+    pub path: Option<String>,
+    pub mirror: Mirror,
+    pub trigger: SyncTrigger,
+}
+
+/// Plans a push to the webhook's repository without deploying it. Returns the commit and a line for each change.
+pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> Result<(Commit, Vec<String>), String> {
+    let WebhookTarget::Infra { path } = &webhook.target else {
+        return Err("the webhook does not read a repository".to_owned());
+    };
+
+    let directory = directory(core).join(format!("test-{id}-{:x}", rand::random::<u64>()));
+    let scratch = Scratch(directory);
+    let mirror = Mirror::at(scratch.0.clone());
+    let source = InfraSource {
+        webhook: webhook.clone(),
+        id: id.clone(),
+        path: path.clone(),
+        mirror,
+        trigger: SyncTrigger::Person,
+    };
+
+    let Fetched { commit, .. } = source.fetch(core, None).await.map_err(|error| chain(&error))?;
+    let tree = source.mirror.check_out(&commit, &webhook.repo).await.map_err(|error| chain(&error))?;
+    let caller = caller(id, webhook, Some(&commit));
+    let config = Box::pin(source.build(core, &caller, tree, true)).await?;
+    let plans = source.plan(core, &caller, &config).await?;
+
+    let mut actions = plans.iter().flat_map(|(_, outcome)| describe_changes(outcome)).collect::<Vec<_>>();
+    actions.extend(plans.iter().filter_map(|(deploy, _)| may_prune_now(core, &deploy.project).err()));
+    if actions.is_empty() {
+        actions.push("no changes: the cluster matches the files".to_owned());
+    }
+
+    Ok((commit, actions))
+}
+
+fn describe_changes(outcome: &PutOutcome) -> Vec<String> {
+    let services = outcome.services.iter().filter_map(|(name, outcome)| match outcome {
+        ServiceOutcome::Created { replicas: 1, .. } => Some(format!("{name}: created")),
+        ServiceOutcome::Created { replicas, .. } => Some(format!("{name}: created, with {replicas} replicas")),
+        ServiceOutcome::Changed { differences, .. } => Some(format!("{name}: {}", differences.join(", "))),
+        ServiceOutcome::Removed => Some(format!("{name}: removed")),
+        ServiceOutcome::Unchanged { .. } => None,
+    });
+    services.chain(outcome.settings.iter().map(|change| format!("settings: {change}"))).collect()
+}
+
+/// Whether `[gitops] prune` is set. Fails with the reason if it is set, but this project must not be pruned now.
+fn may_prune_now(core: &Core, project: &Project) -> Result<bool, String> {
+    let state = core.raft.state();
+    let is_enabled = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.prune);
+    if is_enabled { may_prune(&state, project) } else { Ok(false) }
+}
+
+impl InfraSource {
+    /// Syncs as soon as the repository can be read. Returns `None` if another push or a settings change requires an
+    /// immediate restart.
+    pub async fn sync_with_retries(&self, core: &Core, pushed: Option<&Commit>) -> Option<Handled> {
+        let mut states = core.raft.watch();
+        let initial_inputs = self.fetch_inputs(&core.raft.state());
+        let mut last_recorded = self.webhook.progress.last.as_ref().map(|last| last.outcome.clone());
+        let mut pauses = UNREADABLE_PAUSES.into_iter();
+
+        loop {
+            let error = match Box::pin(self.sync(core, pushed)).await {
+                Ok(handled) => return Some(handled),
+                Err(error) => error,
+            };
+
+            let outcome = format!("the push is pending and will be retried: {}", chain(&error));
+            if last_recorded.as_ref() != Some(&outcome) {
+                last_recorded = Some(outcome.clone());
+                record_outcome(core, Some(self.id.clone()), None, handled(None, PushOutcome::Failed, outcome)).await;
+            }
+
+            let pause = pauses.next().unwrap_or(UNREADABLE_PAUSE_MAX);
+            if timeout(pause, states.wait_for(|state| self.fetch_inputs(state) != initial_inputs)).await.is_ok() {
+                return None;
+            }
+        }
+    }
+
+    /// The inputs, besides the Git host, that determine whether the repository can be read: the push, the rules and the
+    /// credential.
+    fn fetch_inputs(&self, state: &State) -> (Option<Timestamp>, Option<GitOps>, Option<(u32, Timestamp)>) {
+        let pending = state.webhooks.hooks.get(&self.id).and_then(|webhook| webhook.progress.pending.as_ref());
+        let credential = self.webhook.credential.as_ref().and_then(|name| state.credential(name));
+        (
+            pending.map(|pending| pending.since),
+            state.settings.gitops.clone(),
+            credential.map(|(_, record)| (record.version, record.at)),
+        )
+    }
+
+    /// Deploys the head of the branch if it is due. Fails if the repository cannot be read.
+    pub async fn sync(&self, core: &Core, pushed: Option<&Commit>) -> Result<Handled, GitError> {
+        let Fetched { commit, relation, has_pushed } = self.fetch_pushed(core, pushed).await?;
+        if let Err(reason) = is_due(self.trigger, relation, self.webhook.progress.has_failed()) {
+            if let Some(pushed) = pushed
+                && relation == Relation::Same
+                && !has_pushed
+            {
+                let pushed = pushed.short();
+                let name = &self.webhook.name;
+                let reason =
+                    format!("the Git host does not have this commit on the branch; orca webhooks test {name} --deploy");
+                return Ok(handled(None, PushOutcome::Failed, format!("{pushed}: {reason}")));
+            }
+
+            if matches!(relation, Relation::Precedes | Relation::Rewritten) {
+                let commit = commit.short();
+                let name = &self.webhook.name;
+                let outcome = format!("{commit}: {reason}; to deploy it anyway: orca webhooks test {name} --deploy");
+                // A failure raises an alert. With a commit, it would also accept the rewritten history.
+                return Ok(handled(None, PushOutcome::Failed, outcome));
+            }
+
+            let last = self.webhook.progress.last.as_ref();
+            // The commit's earlier outcome is more informative than "already handled".
+            if let Some(last) = last.filter(|last| last.commit.as_ref().is_some_and(|known| known.id == commit.id)) {
+                return Ok(last.clone());
+            }
+            return Ok(handled(Some(&commit), PushOutcome::Ignored, format!("{}: {reason}", commit.short())));
+        }
+
+        let caller = caller(&self.id, &self.webhook, Some(&commit));
+        let deployed = match self.mirror.check_out(&commit, &self.webhook.repo).await {
+            Ok(tree) => Box::pin(self.deploy(core, &caller, tree)).await,
+            Err(error @ GitError::TooLarge) => Err(chain(&error)),
+            Err(error) => return Err(error),
+        };
+
+        let (status, outcome) = match deployed {
+            Ok(outcome) => (PushOutcome::Done, outcome),
+            Err(reason) => (PushOutcome::Failed, reason),
+        };
+        Ok(handled(Some(&commit), status, format!("{}: {outcome}", commit.short())))
+    }
+
+    /// Fetches with retries: a host may not serve a commit that it has just announced yet, or may be briefly unreachable.
+    async fn fetch_pushed(&self, core: &Core, pushed: Option<&Commit>) -> Result<Fetched, GitError> {
+        for pause in READ_PAUSES {
+            let fetched = self.fetch(core, pushed).await;
+            let should_retry = match &fetched {
+                // After a burst of pushes, the host may have only the first ones so far.
+                Ok(fetched) => !fetched.has_pushed,
+                Err(GitError::Fetch { .. } | GitError::Unresolved { .. }) => self.trigger != SyncTrigger::Person,
+                Err(_) => false,
+            };
+            if !should_retry {
+                return fetched;
+            }
+            sleep(pause).await;
+        }
+        self.fetch(core, pushed).await
+    }
+
+    async fn fetch(&self, core: &Core, pushed: Option<&Commit>) -> Result<Fetched, GitError> {
+        let state = core.raft.state();
+        let rules = state.settings.gitops.clone().unwrap_or_default();
+        let credential =
+            self.webhook.credential.as_ref().map(|name| open_credential(core, &state, name)).transpose()?;
+        let Webhook { repo, branch, .. } = &self.webhook;
+        let request = FetchRequest { repo, branch, credential: credential.as_ref(), rules: &rules };
+
+        // A requested deploy does not depend on the history, which may be too long to fetch.
+        let last = self.webhook.progress.head.as_deref().filter(|_| self.trigger != SyncTrigger::Person);
+        Box::pin(self.mirror.fetch(request, last, pushed.map(|pushed| pushed.id.as_str()))).await
+    }
+
+    /// The projects of a commit, as `orca deploy` would read them there.
+    async fn read(&self, tree: Arc<Tree>) -> Result<LoadedConfig, String> {
+        let path = self.path.clone();
+        let reading = tokio::task::spawn_blocking(move || {
+            let root = format!("{}/", tree.root.display());
+            read_files(&tree, path.as_deref()).map_err(|error| format_load_error(&error).replace(&root, ""))
+        });
+        reading.await.map_err(|error| format!("reading the files panicked: {error}"))?
+    }
+
+    /// Reads the projects of a commit and builds their images. A dry run only determines the images' names.
+    async fn build(&self, core: &Core, caller: &Caller, tree: Tree, dry_run: bool) -> Result<LoadedConfig, String> {
+        let tree = Arc::new(tree);
+        let mut config = self.read(Arc::clone(&tree)).await?;
+        let failed = |refused: Refused| format!("nothing was deployed: {}", one_line(&refused));
+
+        for (project, file) in config.projects.iter_mut().zip(&config.sources) {
+            let directory = Path::new(&file.name).parent().unwrap_or(&tree.root);
+            for service in project.services.values_mut() {
+                let build = Build::for_service(core, caller, &project.name, service, dry_run).await.map_err(failed)?;
+                let Some(mut build) = build else { continue };
+                let built = match service.build.as_ref().is_some_and(|spec| spec.repo.is_some()) {
+                    true => Box::pin(build.build_repository()).await,
+                    false => Box::pin(build.build_directory(&tree, directory.to_owned())).await,
+                };
+                service.source = spec::Source::Image(built.map_err(failed)?.image);
+            }
+        }
+        Ok(config)
+    }
+
+    /// Plans each project's deploy. If any is blocked, returns all errors, and none is deployed.
+    async fn plan(
+        &self,
+        core: &Core,
+        caller: &Caller,
+        config: &LoadedConfig,
+    ) -> Result<Vec<(Deploy, PutOutcome)>, String> {
+        let is_admin = self.webhook.role == Role::Admin && self.webhook.project.is_none();
+        let mut planned = Vec::new();
+        let mut errors = Vec::new();
+        for project in &config.projects {
+            let deploy = Deploy {
+                project: project.clone(),
+                only: Vec::new(),
+                prune: may_prune_now(core, project).unwrap_or(false),
+                // A later push supersedes an earlier one.
+                replace: true,
+                if_generation: None,
+                allow_host: Default::default(),
+                allow_empty_volumes: false,
+                omitted: None,
+                settings: config.settings.clone().filter(|_| is_admin),
+            };
+
+            match retry_while_unavailable(|| deploy::plan(core, caller, deploy.clone())).await {
+                Ok(Response::Planned { outcome, .. }) => planned.push((deploy, outcome)),
+                Ok(_) => errors.push(format!("{}: the plan has an unexpected format", project.name)),
+                Err(Refused { reason: Reason::Conflict, message, hint: Some(hint), .. }) => {
+                    errors.push(format!("{}: {message}; {hint}", project.name));
+                }
+                Err(refused) => errors.push(format!("{}: {refused}", project.name)),
+            }
+        }
+
+        if errors.is_empty() { Ok(planned) } else { Err(format!("nothing was deployed: {}", errors.join("; "))) }
+    }
+
+    async fn deploy(&self, core: &Core, caller: &Caller, tree: Tree) -> Result<String, String> {
+        let config = Box::pin(self.build(core, caller, tree, false)).await?;
+        let planned = self.plan(core, caller, &config).await?;
+
+        for (digest, bytes) in &config.modules {
+            upload_module(core, caller, digest, bytes)
+                .await
+                .map_err(|refused| format!("nothing was deployed: {refused}"))?;
+        }
+
+        let mut changes = Vec::new();
+        let mut errors = Vec::new();
+        let mut notes = Vec::new();
+        let mut replaced = Vec::new();
+        for (deploy, planned) in planned {
+            notes.extend(may_prune_now(core, &deploy.project).err());
+            // An unchanged project creates no log entry.
+            if !planned.changes_anything() {
+                continue;
+            }
+
+            let name = deploy.project.name.clone();
+            match retry_while_unavailable(|| deploy::deploy(core, caller, deploy.clone())).await {
+                Ok(Response::Deployed { outcome, .. }) => {
+                    changes.extend(changed_names(&outcome));
+                    replaced.extend(replaced_services(outcome));
+                }
+                Ok(_) => {}
+                Err(refused) => errors.push(format!("{name}: {refused}")),
+            }
+        }
+
+        let differs = config.settings.as_ref().is_some_and(|settings| *settings != core.raft.state().settings);
+        if differs && self.webhook.role != Role::Admin {
+            notes.push("cluster.toml differs from the cluster's settings; an administrator can deploy it".to_owned());
+        }
+
+        let deployed = match changes.is_empty() {
+            true => "nothing to change".to_owned(),
+            false => format!("deployed {}", changes.join(", ")),
+        };
+        let summary = with_image_warnings(core, [vec![deployed], notes].concat().join("; "), &replaced).await;
+        if errors.is_empty() { Ok(summary) } else { Err(format!("{}; {summary}", errors.join("; "))) }
+    }
+}
+
+fn replaced_services(outcome: PutOutcome) -> impl Iterator<Item = ServiceName> {
+    let services = outcome.services.into_iter();
+    services
+        .filter(|(_, change)| matches!(change, ServiceOutcome::Changed { replaces: true, .. }))
+        .map(|(name, _)| name)
+}
+
+fn changed_names(outcome: &PutOutcome) -> Vec<String> {
+    let changes = outcome.services.iter().filter_map(|(name, outcome)| match outcome {
+        ServiceOutcome::Created { .. } | ServiceOutcome::Changed { .. } => Some(name.to_string()),
+        ServiceOutcome::Removed => Some(format!("{name} (removed)")),
+        ServiceOutcome::Unchanged { .. } => None,
+    });
+    changes.chain((!outcome.settings.is_empty()).then(|| "settings".to_owned())).collect()
+}
+
+/// Loads the configuration in this directory of the repository, or in its root.
+fn read_files(tree: &Tree, path: Option<&str>) -> Result<LoadedConfig, ConfigLoadError> {
+    let directory = path.map_or_else(|| tree.root.clone(), |path| tree.root.join(path));
+    if let Some(path) = path.filter(|_| !directory.is_dir()) {
+        return Err(load_error(format!("the repository has no directory {path} (set by `path`); nothing was changed")));
+    }
+
+    let found = orca_config::files::in_directory(&directory)?;
+    if found.services.is_empty() {
+        let location = path.map_or_else(|| "the repository".to_owned(), |path| format!("{path} (set by `path`)"));
+        let message = format!("there is no service.toml or services/*/service.toml in {location}; nothing was changed");
+        return Err(load_error(message));
+    }
+
+    orca_config::files::read(&found, ReadOptions { within: Some(&tree.root), not_a_module })
+}
+
+fn load_error(message: String) -> ConfigLoadError {
+    ConfigLoadError { message, ..ConfigLoadError::default() }
+}
+
+/// The description and the hint for a module file that is not WebAssembly.
+fn not_a_module(bytes: &[u8]) -> Option<(&'static str, &'static str)> {
+    match bytes.starts_with(b"version https://git-lfs") {
+        true => Some(("a Git LFS pointer, not the file itself", "commit the module itself")),
+        false => Some(("not WebAssembly", "commit the .wasm file that your build produces")),
+    }
+}
+
+/// Formats the error on one line.
+fn format_load_error(error: &ConfigLoadError) -> String {
+    let problems = error.problems.iter().take(PROBLEMS_MAX);
+    let problems = problems.map(|(problem, _)| format!("{}:{}: {}", problem.file, problem.line, problem.message));
+    let details: Vec<String> = problems.chain(error.why.iter().cloned()).collect();
+    if details.is_empty() { error.message.clone() } else { format!("{}: {}", error.message, details.join("; ")) }
+}
+
+async fn upload_module(core: &Core, caller: &Caller, digest: &str, bytes: &[u8]) -> Result<(), Refused> {
+    if core.blobs.has(digest).map_err(crate::refusal::blob_refusal)? {
+        return Ok(());
+    }
+    let mut upload = deploy::receive_module(core, caller, digest, bytes.len() as u64).await?;
+    upload.push(&Bytes::copy_from_slice(bytes)).await.map_err(crate::refusal::blob_refusal)?;
+    deploy::store_module(core, upload).await.map(drop)
+}

@@ -1,0 +1,89 @@
+//! Redeploys a service whose image is built elsewhere: the nodes pull its tag again, and all replicas are replaced.
+
+use std::slice;
+
+use orca_cluster::plan::webhook::{PullResult, pull_result};
+use orca_model::id::{Revision, ServiceName};
+use orca_model::secret::TokenId;
+use orca_model::state::State;
+use orca_model::webhook::delivery::Commit;
+use orca_model::webhook::{Handled, PushOutcome, Webhook};
+use orca_wire::message::client::{Reason, Refused, Response};
+use tokio::time::{Instant, timeout};
+
+use super::{ROLLOUT_TIMEOUT, handled, retry_while_unavailable, with_image_warnings};
+use crate::api::service;
+use crate::core::Core;
+use crate::webhook::caller;
+
+/// Replaces the replicas with the image that the name resolves to now. Waits for a rollout in progress, which may have
+/// started before the push.
+pub async fn redeploy(
+    core: &Core,
+    id: &TokenId,
+    webhook: &Webhook,
+    name: &ServiceName,
+    commit: Option<&Commit>,
+) -> Handled {
+    let caller = caller(id, webhook, commit);
+    let deadline = Instant::now() + ROLLOUT_TIMEOUT;
+
+    loop {
+        match retry_while_unavailable(|| service::redeploy(core, &caller, name.clone())).await {
+            Ok(Response::Revised { revision, .. }) => {
+                let (status, outcome) = redeploy_outcome(name, wait_for_pull(core, name, revision).await);
+                return handled(commit, status, with_image_warnings(core, outcome, slice::from_ref(name)).await);
+            }
+            Ok(_) => {
+                let (status, outcome) = redeploy_outcome(name, PullResult::Unchanged);
+                return handled(commit, status, outcome);
+            }
+            Err(Refused { reason: Reason::Conflict, .. }) if Instant::now() < deadline && is_rolling(core, name) => {
+                let mut states = core.raft.watch();
+                let finished =
+                    states.wait_for(|state| state.services.get(name).is_none_or(|deployed| deployed.rollout.is_none()));
+                // The next attempt detects whether the rollout has finished.
+                let _ = timeout(ROLLOUT_TIMEOUT, finished).await;
+            }
+            Err(refused) => {
+                return handled(commit, PushOutcome::Failed, format!("{name} was not redeployed: {refused}"));
+            }
+        }
+    }
+}
+
+/// Waits until the revision has resolved its tag, or its rollout has finished without doing so.
+async fn wait_for_pull(core: &Core, name: &ServiceName, revision: Revision) -> PullResult {
+    let mut states = core.raft.watch();
+    let pulled = states.wait_for(|state| current_pull_result(state, name, revision) != PullResult::Pending);
+    // After a timeout, the result is still pending.
+    let _ = timeout(ROLLOUT_TIMEOUT, pulled).await;
+
+    current_pull_result(&core.raft.state(), name, revision)
+}
+
+fn current_pull_result(state: &State, name: &ServiceName, revision: Revision) -> PullResult {
+    match state.services.get(name) {
+        // The revision is committed, but this state precedes it.
+        Some(deployed) if deployed.revisions.range(revision..).next().is_none() => PullResult::Pending,
+        Some(deployed) => pull_result(deployed, revision),
+        None => PullResult::Unresolved,
+    }
+}
+
+/// Only [`PushOutcome::Done`] completes a commit that awaits its image.
+fn redeploy_outcome(name: &ServiceName, result: PullResult) -> (PushOutcome, String) {
+    match result {
+        PullResult::Immutable => (PushOutcome::Done, format!("redeployed {name}")),
+        PullResult::New => (PushOutcome::Done, format!("redeployed {name} with a new image")),
+        PullResult::Unchanged => (PushOutcome::Ignored, format!("redeployed {name}, but its tag has no new image yet")),
+        PullResult::Pending | PullResult::Unresolved => {
+            (PushOutcome::Ignored, format!("redeployed {name}; its image is pulled when it next starts"))
+        }
+        PullResult::Failed(cause) => (PushOutcome::Failed, format!("{name} was not redeployed: {cause}")),
+    }
+}
+
+fn is_rolling(core: &Core, name: &ServiceName) -> bool {
+    core.raft.state().services.get(name).is_some_and(|deployed| deployed.rollout.is_some())
+}

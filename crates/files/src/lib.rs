@@ -1,0 +1,165 @@
+//! Durable, atomic writes of files.
+//!
+//! The content is written to a temporary file in the same directory, synchronized, and then given its name. A reader
+//! sees the old file or the new one, also after a crash. Once a function has returned, the new file survives a power
+//! failure. A crash can leave a temporary file behind, so code that lists a directory must skip [temporary](is_temporary)
+//! names.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The mode of a file that only its owner may read.
+pub const PRIVATE: u32 = 0o600;
+/// The mode of a file that every user may read.
+pub const PUBLIC: u32 = 0o644;
+
+const TEMPORARY_PREFIX: &str = ".orca-";
+const TEMPORARY_SUFFIX: &str = ".new";
+
+/// Creates or replaces a file. It has exactly `mode`, regardless of the umask.
+pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
+    replace_with(path, mode, |file| file.write_all(bytes))
+}
+
+/// Like [`replace`], for content that `write` produces. If `write` fails, the old file stays.
+pub fn replace_with(path: &Path, mode: u32, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
+    let (temporary, mut file) = Temporary::create(path)?;
+    write(&mut file)?;
+    finish(&file, mode)?;
+
+    fs::rename(&temporary.0, path)?;
+    sync_parent(path)
+}
+
+/// Writes a file that must not exist yet. Fails with [`io::ErrorKind::AlreadyExists`] if it does.
+pub fn create(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
+    let (temporary, mut file) = Temporary::create(path)?;
+    file.write_all(bytes)?;
+    finish(&file, mode)?;
+
+    // Unlike a rename, a link does not replace an existing file.
+    fs::hard_link(&temporary.0, path)?;
+    drop(temporary);
+    sync_parent(path)
+}
+
+/// Makes the creation, renaming or removal of `path` durable.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    File::open(parent(path))?.sync_all()
+}
+
+/// Whether this is the name of a temporary file of this crate.
+pub fn is_temporary(name: &str) -> bool {
+    name.starts_with(TEMPORARY_PREFIX) && name.ends_with(TEMPORARY_SUFFIX)
+}
+
+/// The path of a temporary file, which is removed when this is dropped.
+struct Temporary(PathBuf);
+
+impl Temporary {
+    /// Creates a private file beside `path`. Its name does not contain that of `path`, which may be of maximum length.
+    fn create(path: &Path) -> io::Result<(Temporary, File)> {
+        static COUNTER: AtomicU64 = AtomicU64::new(0);
+
+        loop {
+            let number = COUNTER.fetch_add(1, Ordering::Relaxed);
+            let name = format!("{TEMPORARY_PREFIX}{}-{number}{TEMPORARY_SUFFIX}", std::process::id());
+            let candidate = parent(path).join(name);
+
+            match OpenOptions::new().read(true).write(true).create_new(true).mode(PRIVATE).open(&candidate) {
+                Ok(file) => return Ok((Temporary(candidate), file)),
+                // It belongs to a process with the same ID: a killed one, or one in another namespace.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        // After a rename the file is gone, and after a failure the first error is the relevant one.
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+fn finish(file: &File, mode: u32) -> io::Result<()> {
+    // Some network and removable file systems refuse every change of mode, so only a necessary one is made.
+    if mode != PRIVATE {
+        file.set_permissions(Permissions::from_mode(mode))?;
+    }
+    file.sync_all()
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(directory: &Path) -> Vec<String> {
+        fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+    }
+
+    #[test]
+    fn a_replaced_file_has_the_new_content_and_mode() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("n".repeat(255));
+
+        for (mode, content) in [(PUBLIC, "first"), (PRIVATE, "second")] {
+            replace(&path, mode, content.as_bytes()).unwrap();
+            assert_eq!(fs::read_to_string(&path).unwrap(), content);
+            assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, mode);
+        }
+        assert_eq!(names(directory.path()).len(), 1);
+    }
+
+    #[test]
+    fn a_failed_write_keeps_the_old_file_and_leaves_no_temporary_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        replace(&path, PRIVATE, b"old").unwrap();
+
+        let result = replace_with(&path, PRIVATE, |file| {
+            file.write_all(b"ne")?;
+            assert_eq!(names(directory.path()).iter().filter(|name| is_temporary(name)).count(), 1);
+            Err(io::ErrorKind::StorageFull.into())
+        });
+
+        assert_eq!(result.unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!(fs::read(&path).unwrap(), b"old");
+        assert_eq!(names(directory.path()), ["file"]);
+    }
+
+    #[test]
+    fn create_does_not_replace_a_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        create(&path, PRIVATE, b"first").unwrap();
+
+        assert_eq!(create(&path, PRIVATE, b"second").unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(fs::read(&path).unwrap(), b"first");
+        assert_eq!(names(directory.path()), ["file"]);
+    }
+
+    #[test]
+    fn concurrent_writers_never_mix_their_content() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = &directory.path().join("file");
+
+        std::thread::scope(|scope| {
+            for byte in 0..4 {
+                scope.spawn(move || {
+                    replace(path, PRIVATE, &[byte; 100_000]).unwrap();
+                    let content = fs::read(path).unwrap();
+                    assert_eq!(content, [content[0]; 100_000]);
+                });
+            }
+        });
+    }
+}

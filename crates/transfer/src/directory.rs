@@ -1,0 +1,118 @@
+//! Copies a directory tree over a stream, in passes: each pass sends the changes since the previous one.
+//!
+//! The file system work runs on a blocking thread, which exchanges chunks with the stream through a short queue, so memory
+//! does not grow with the size of a file.
+
+mod format;
+mod inode;
+mod receive;
+mod send;
+#[cfg(test)]
+mod tests;
+
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use orca_wire::Stream;
+use orca_wire::codec::RAW_LENGTH_MAX;
+use orca_wire::message::volume::TransferReply;
+use orca_wire::stream::{Item, StreamError};
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+
+pub use self::receive::receive_pass;
+use self::send::Sink;
+pub use self::send::{TreeSender, measure};
+
+/// The number of chunks, of 64 KiB each, that may wait between the stream and the thread.
+pub const QUEUE_LENGTH: usize = 16;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Sends a directory as the initial content of a volume. The inner error is a failure to read it.
+pub async fn upload(
+    directory: PathBuf,
+    stream: &mut Stream,
+    progress: impl FnMut(u64),
+) -> Result<io::Result<()>, StreamError> {
+    match send_pass(vec![TreeSender::new(directory)], true, stream, progress).await? {
+        Ok(_) => stream.send(&TransferReply::PassDone).await.map(Ok),
+        Err(error) => Ok(Err(error)),
+    }
+}
+
+/// Sends one pass of each tree, and returns the senders for the next one.
+pub async fn send_pass(
+    mut senders: Vec<TreeSender>,
+    is_final: bool,
+    stream: &mut Stream,
+    mut progress: impl FnMut(u64),
+) -> Result<io::Result<Vec<TreeSender>>, StreamError> {
+    let (queue, mut queue_receiver) = mpsc::channel(QUEUE_LENGTH);
+    let read_task = spawn_blocking(move || {
+        let mut writer = ChunkWriter { queue, chunk: Vec::new(), bytes_done: 0, reported_at: Instant::now() };
+        senders.iter_mut().try_for_each(|sender| sender.pass(&mut writer, is_final))?;
+        writer.report_progress().map(|()| senders)
+    });
+
+    while let Some(item) = queue_receiver.recv().await {
+        match item {
+            Item::Bytes(bytes) => stream.send_bytes(&bytes).await?,
+            Item::Message(reply) => {
+                if let TransferReply::Progress { done } = &reply {
+                    progress(*done);
+                }
+                stream.send(&reply).await?;
+            }
+        }
+    }
+
+    Ok(read_task.await.unwrap_or_else(|error| Err(io::Error::other(error))))
+}
+
+/// The sending thread's end of the queue.
+struct ChunkWriter {
+    queue: mpsc::Sender<Item<TransferReply>>,
+    chunk: Vec<u8>,
+    bytes_done: u64,
+    reported_at: Instant,
+}
+
+impl ChunkWriter {
+    fn push(&self, item: Item<TransferReply>) -> io::Result<()> {
+        self.queue.blocking_send(item).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn report_progress(&mut self) -> io::Result<()> {
+        // The receiver verifies unchanged blocks while the next ones are read, so their short frames must not wait.
+        self.flush()?;
+        self.reported_at = Instant::now();
+        self.push(Item::Message(TransferReply::Progress { done: self.bytes_done }))
+    }
+}
+
+impl Write for ChunkWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.chunk.len() == RAW_LENGTH_MAX {
+            self.flush()?;
+        }
+        let length = bytes.len().min(RAW_LENGTH_MAX - self.chunk.len());
+        self.chunk.extend_from_slice(&bytes[..length]);
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if self.chunk.is_empty() {
+            return Ok(());
+        }
+        let chunk = std::mem::replace(&mut self.chunk, Vec::with_capacity(RAW_LENGTH_MAX));
+        self.push(Item::Bytes(chunk.into()))
+    }
+}
+
+impl Sink for ChunkWriter {
+    fn advance(&mut self, bytes: u64) -> io::Result<()> {
+        self.bytes_done += bytes;
+        if self.reported_at.elapsed() >= PROGRESS_INTERVAL { self.report_progress() } else { Ok(()) }
+    }
+}

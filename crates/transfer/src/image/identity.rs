@@ -1,0 +1,82 @@
+//! Identifies an image by its content.
+//!
+//! An image ID is the digest of the configuration in Docker's classic store, and of the manifest in its containerd store.
+//! The *content ID* is the same in both: a SHA-256 of the platform, the uncompressed layers and the runtime configuration.
+
+use std::collections::BTreeSet;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use bollard::models::ImageInspect;
+use serde_json::{Value, json};
+
+/// [`None`] without layers: the containerd store reports none for an image whose content is incomplete. Revisions store
+/// the result, so the encoding must never change.
+pub fn content_id(image: &ImageInspect) -> Option<String> {
+    let layers = Some(layers(image)).filter(|layers| !layers.is_empty())?;
+    let config = image.config.clone().unwrap_or_default();
+    let check = config.healthcheck.unwrap_or_default();
+
+    // Engines differ in whether they omit empty values. Only arrays are used, whose order is defined.
+    let text = |text: Option<String>| json!(text.unwrap_or_default());
+    let list = |list: Option<Vec<String>>| json!(list.unwrap_or_default());
+    let set = |list: Option<Vec<String>>| json!(list.into_iter().flatten().collect::<BTreeSet<_>>());
+
+    let labels: BTreeSet<(String, String)> = config.labels.into_iter().flatten().collect();
+    let limits = [check.interval, check.timeout, check.retries, check.start_period].map(Option::unwrap_or_default);
+    let fields = Value::Array(vec![
+        text(image.os.clone()),
+        text(image.architecture.clone()),
+        json!(layers),
+        text(config.user),
+        text(config.working_dir),
+        text(config.stop_signal),
+        list(config.env),
+        list(config.entrypoint),
+        list(config.cmd),
+        set(config.exposed_ports),
+        set(config.volumes),
+        json!(labels),
+        list(check.test),
+        json!(limits),
+    ]);
+    Some(sha256(&fields.to_string()))
+}
+
+/// The digests of the uncompressed layers, from the lowest.
+pub fn layers(image: &ImageInspect) -> &[String] {
+    image.root_fs.as_ref().and_then(|root| root.layers.as_deref()).unwrap_or_default()
+}
+
+/// The digest of a text, in the form `sha256:HEX`.
+pub fn sha256(text: &str) -> String {
+    let hex: String = digest(&SHA256, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("sha256:{hex}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn content(id: &str, config: Value, layers: &[&str]) -> Option<String> {
+        let root = json!({"Type": "layers", "Layers": layers});
+        let image = json!({"Id": id, "Os": "linux", "Architecture": "amd64", "Config": config, "RootFS": root});
+        content_id(&serde_json::from_value(image).unwrap())
+    }
+
+    #[test]
+    fn both_stores_give_an_image_the_same_content_id() {
+        let classic = json!({"User": "", "Cmd": ["app"], "Entrypoint": null, "Labels": {}, "Image": "sha256:9"});
+        let containerd = json!({"Cmd": ["app"]});
+        let id = content("sha256:1", classic, &["a", "b"]);
+        assert!(id.is_some());
+        assert_eq!(content("sha256:2", containerd.clone(), &["a", "b"]), id);
+        assert_ne!(content("sha256:2", containerd, &["a", "c"]), id);
+        assert_ne!(content("sha256:2", json!({"Entrypoint": ["app"]}), &["a", "b"]), id);
+    }
+
+    #[test]
+    fn an_image_with_an_empty_root_file_system_has_no_content_id() {
+        assert_eq!(content("sha256:1", json!({}), &[]), None);
+        assert_eq!(content_id(&ImageInspect::default()), None);
+    }
+}

@@ -1,0 +1,32 @@
+//! `dataplane on` and `dataplane off` for the node on this machine. They need neither a leader nor a running server,
+//! because both may be unavailable during an incident.
+
+use std::io;
+use std::path::PathBuf;
+
+use orca_agent::EbpfSwitch;
+
+use crate::daemon::data_dir;
+use orca_client::exit::{Exit, Failure};
+
+pub fn set_enabled(data_dir: Option<PathBuf>, enabled: bool) -> Result<(), Failure> {
+    let data = data_dir.map_or_else(data_dir::default_data_dir, Ok)?;
+    let switch = EbpfSwitch::of(data.join("agent"));
+    if !switch.has_node() {
+        let failure = Failure::new(Exit::NotFound, format!("this machine has no node in {}", data.display()));
+        return Err(failure.fix("specify the node, or its data directory with --data-dir"));
+    }
+
+    switch.turn(enabled).and_then(|()| if enabled { Ok(()) } else { switch.clear() }).map_err(switch_failure)
+}
+
+fn switch_failure(error: io::Error) -> Failure {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied if !rustix::process::geteuid().is_root() => {
+            let failure =
+                Failure::new(Exit::Unauthorised, "only root can enable or disable eBPF forwarding on this machine");
+            failure.fix("run the command with sudo, or specify the node to send the request through the cluster")
+        }
+        _ => Failure::general("cannot change eBPF forwarding on this machine").why(error.to_string()),
+    }
+}
