@@ -59,9 +59,10 @@ impl Dashboard {
     fn open(keys: &str) -> Dashboard {
         let status = large(SERVICES, REPLICAS);
         let names: Vec<String> = status.services.iter().map(|service| service.name.to_string()).collect();
-        let placed = || names.iter().enumerate().map(|(at, name)| (name, format!("n{}", at % NODES + 1)));
+        let placed = || names.iter().enumerate().map(|(index, name)| (name, format!("n{}", index % NODES + 1)));
         let findings = names.iter().map(|name| resources::finding(BACKUP_FAILED, name)).collect();
         let backups = placed().map(|(name, node)| resources::backups(name, &node, name, BACKUPS_PER_VOLUME));
+
         let mut model = Model::new(DisplayOptions { colour: true, date }, NOW);
         model.resize(WIDTH, HEIGHT);
         for update in [
@@ -73,10 +74,11 @@ impl Dashboard {
         ] {
             model.learn(update);
         }
-        for c in keys.chars() {
-            model.press(KeyEvent::from(if c == '\n' { KeyCode::Enter } else { KeyCode::Char(c) }));
+        for key in keys.chars() {
+            model.press(KeyEvent::from(if key == '\n' { KeyCode::Enter } else { KeyCode::Char(key) }));
         }
         model.learn(ModelUpdate::Metrics(MetricSubject::Cluster, resources::history(360)));
+
         let viewport = Viewport::Fixed(Rect::new(0, 0, WIDTH, HEIGHT));
         let terminal = Terminal::with_options(CrosstermBackend::new(io::sink()), TerminalOptions { viewport }).unwrap();
         Dashboard { model, terminal }
@@ -104,22 +106,24 @@ impl Dashboard {
     }
 }
 
-fn frames(c: &mut Criterion) {
+fn frames(criterion: &mut Criterion) {
     let services: Vec<ServiceStatus> = large(SERVICES, REPLICAS).services;
     for (view, keys) in VIEWS {
         let mut dashboard = Dashboard::open(keys);
         let mut number = 0;
-        c.bench_function(&format!("a frame of {view}, one service changed"), |b| {
-            b.iter(|| {
+        criterion.bench_function(&format!("a frame of {view}, one service changed"), |bencher| {
+            bencher.iter(|| {
                 number += 1;
                 let mut changed = services[number % services.len()].clone();
                 changed.recent.requests = number as u64;
                 dashboard.frame(vec![changed]);
             });
         });
-        c.bench_function(&format!("a frame of {view}, all changed"), |b| {
-            b.iter_batched(|| services.clone(), |services| dashboard.frame(services), BatchSize::LargeInput);
+
+        criterion.bench_function(&format!("a frame of {view}, all changed"), |bencher| {
+            bencher.iter_batched(|| services.clone(), |services| dashboard.frame(services), BatchSize::LargeInput);
         });
+
         // The limit does not apply to an unoptimized build.
         if !cfg!(debug_assertions) {
             let p99 = dashboard.percentile_99(&services);

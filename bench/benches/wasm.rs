@@ -23,13 +23,13 @@ use orca_model::resource::Memory;
 use orca_model::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
 use orca_model::spec::ModuleLimits;
 use orca_wasm::module_log::Logs;
-use orca_wasm::{Compiler, Component, Engine, Module, ReplicaConfig, Replicas, runtime};
+use orca_wasm::{Compiler, Engine, Module, ReplicaConfig, Replicas, runtime};
 
 const COLD_STARTS: usize = 50;
 const REQUESTS: usize = 2_000;
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 /// The time allowed for a proxy to finish its work after responding.
-const REST: Duration = Duration::from_micros(300);
+const IDLE_DELAY: Duration = Duration::from_micros(300);
 /// The argument that runs this binary as the benchmark client.
 const CLIENT: &str = "client-of";
 
@@ -38,11 +38,13 @@ fn main() {
     if let [_, role, module, native] = &arguments[..]
         && role == CLIENT
     {
-        return client(module, native);
+        return run_client(module, native);
     }
+
     let directory = tempfile::tempdir().expect("a directory");
-    run_on(1);
+    pin_to_core(1);
     let modules = runtime(NonZero::<usize>::MIN).expect("a runtime");
+
     let bytes =
         fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/hello/hello.wasm")).expect("the example");
     let bytes = bytes::Bytes::from(bytes);
@@ -50,77 +52,59 @@ fn main() {
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &bytes);
         digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
+
     let logs = Logs::open(directory.path().join("logs"));
     let engine = || {
         Engine::new(directory.path().join("cache"), modules.handle().clone(), Memory(1 << 30), Compiler::Here)
             .expect("an engine")
     };
-    let start = |engine: &Engine, component: &Component| {
-        engine.start(
-            component,
-            ReplicaConfig {
-                replica: ReplicaId(1),
-                service: "hello/web".parse().expect("a name"),
-                env: vec![("GREETING".to_owned(), "Hello".to_owned().into())],
-                limits: ModuleLimits {
-                    memory: Memory(64 << 20),
-                    timeout: Duration::from_secs(30),
-                    concurrency: AT_ONCE as u32,
-                    outbound: Default::default(),
-                    host: Default::default(),
-                },
-                log: logs.writer(ReplicaId(1)),
-                services: Services::default(),
-            },
-        )
-    };
 
-    // The threads of a proxy run nothing else either.
+    // Like the thread of a proxy worker, this runtime runs nothing else.
     let proxy = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let module = proxy.block_on(async {
-        let compiling = Instant::now();
+        let compile_started = Instant::now();
         let component = engine().load(&digest, || async { Ok(bytes.clone()) }).await.expect("it compiles");
-        row(&format!("compile a module of {} KB", bytes.len() / 1000), compiling.elapsed(), "–");
+        print_row(&format!("compile a module of {} KB", bytes.len() / 1000), compile_started.elapsed(), "–");
         drop(component);
 
         let mut cold = Vec::new();
         for _ in 0..COLD_STARTS {
             let engine = engine();
-            let begin = Instant::now();
+            let started = Instant::now();
             let component = engine.load(&digest, || async { Ok(bytes.clone()) }).await.expect("it is in the cache");
-            let loaded = begin.elapsed();
-            let module = start(&engine, &component);
+            let loaded = started.elapsed();
+            let module = engine.start(&component, replica_config(&logs));
             request(&module).await;
-            cold.push((begin.elapsed(), loaded));
+            cold.push((started.elapsed(), loaded));
         }
         cold.sort();
         let (total, loaded) = cold[COLD_STARTS / 2];
-        row("cold start of a module from the disk cache, to its first whole answer", total, "< 1 ms");
-        row("of it loading", loaded, "–");
+        print_row("cold start of a module from the disk cache, to its first whole answer", total, "< 1 ms");
+        print_row("of it loading", loaded, "–");
 
-        let warm = engine();
-        let component = warm.load(&digest, || async { Ok(bytes.clone()) }).await.expect("it is in the cache");
-        let module = start(&warm, &component);
+        let warm_engine = engine();
+        let component = warm_engine.load(&digest, || async { Ok(bytes.clone()) }).await.expect("it is in the cache");
+        let module = warm_engine.start(&component, replica_config(&logs));
         let mut times = Vec::new();
         for _ in 0..REQUESTS {
-            let begin = Instant::now();
+            let started = Instant::now();
             request(&module).await;
-            times.push(begin.elapsed());
+            times.push(started.elapsed());
         }
-        row("a call of a module in this process, one at a time", median(times), "–");
+        print_row("a call of a module in this process, one at a time", median(times), "–");
 
-        let begin = Instant::now();
+        let started = Instant::now();
         let mut callers = tokio::task::JoinSet::new();
-        for _ in 0..AT_ONCE {
+        for _ in 0..CONCURRENCY {
             let module = module.clone();
             callers.spawn(async move {
-                for _ in 0..REQUESTS / AT_ONCE {
+                for _ in 0..REQUESTS / CONCURRENCY {
                     request(&module).await;
                 }
             });
         }
         callers.join_all().await;
-        row(&format!("the same, {AT_ONCE} at once, each"), begin.elapsed() / REQUESTS as u32, "–");
+        print_row(&format!("the same, {CONCURRENCY} at once, each"), started.elapsed() / REQUESTS as u32, "–");
         module
     });
 
@@ -128,53 +112,78 @@ fn main() {
     // one-line Rust handler.
     let replicas = Replicas::default();
     replicas.insert(module);
-    let (_module_plane, of_module) = serve(&proxy, Arc::new(replicas));
-    let (_native_plane, of_native) = serve(&proxy, Arc::new(Native));
+    let (_module_plane, module_address) = serve(&proxy, Arc::new(replicas));
+    let (_native_plane, native_address) = serve(&proxy, Arc::new(NativeHandler));
     // The client is a separate process, as in production. A thread of this process would be involved in every change to
     // its memory mappings.
-    let client = std::env::current_exe()
-        .map(|itself| Command::new(itself).args([CLIENT, &of_module.to_string(), &of_native.to_string()]).status());
+    let client = std::env::current_exe().map(|executable| {
+        Command::new(executable).args([CLIENT, &module_address.to_string(), &native_address.to_string()]).status()
+    });
     assert!(client.is_ok_and(|status| status.is_ok_and(|status| status.success())), "the client fails");
     modules.shutdown_background();
+}
+
+fn replica_config(logs: &Logs) -> ReplicaConfig {
+    ReplicaConfig {
+        replica: ReplicaId(1),
+        service: "hello/web".parse().expect("a name"),
+        env: vec![("GREETING".to_owned(), "Hello".to_owned().into())],
+        limits: ModuleLimits {
+            memory: Memory(64 << 20),
+            timeout: Duration::from_secs(30),
+            concurrency: CONCURRENCY as u32,
+            outbound: Default::default(),
+            host: Default::default(),
+        },
+        log: logs.writer(ReplicaId(1)),
+        services: Services::default(),
+    }
 }
 
 /// Alternates between both proxies so that background load affects them equally, and lets each become idle first so
 /// that its post-response work is not charged to the other. That work is excluded from the time of a single request,
 /// because the client does not wait for it, but included for consecutive batches.
-fn client(module: &str, native: &str) {
-    run_on(0);
-    let (mut of_module, mut of_native) = (Client::new(module), Client::new(native));
-    for (rows, at_once, how) in [(1, 1, "one at a time"), (10, AT_ONCE, "sixteen in a row")] {
-        let (mut module_times, mut native_times) = (Vec::new(), Vec::new());
-        let time = |client: &mut Client| {
-            let rested = Instant::now() + REST;
-            while Instant::now() < rested {
-                std::hint::spin_loop();
-            }
-            (0..rows).map(|_| client.time_requests(at_once)).sum::<Duration>() / (rows * at_once) as u32
-        };
+fn run_client(module: &str, native: &str) {
+    pin_to_core(0);
+    let mut module_client = Client::new(module);
+    let mut native_client = Client::new(native);
+    for (batches, pipelined, description) in [(1, 1, "one at a time"), (10, CONCURRENCY, "sixteen in a row")] {
+        let mut module_times = Vec::new();
+        let mut native_times = Vec::new();
         for _ in 0..REQUESTS {
-            native_times.push(time(&mut of_native));
-            module_times.push(time(&mut of_module));
+            native_times.push(time_after_idle(&mut native_client, batches, pipelined));
+            module_times.push(time_after_idle(&mut module_client, batches, pipelined));
         }
-        let (module_time, native_time) = (median(module_times), median(native_times));
-        row(&format!("a request through the proxy to a native handler, {how}"), native_time, "–");
-        row(&format!("a request through the proxy to a module, {how}"), module_time, "–");
+
+        let module_time = median(module_times);
+        let native_time = median(native_times);
+        print_row(&format!("a request through the proxy to a native handler, {description}"), native_time, "–");
+        print_row(&format!("a request through the proxy to a module, {description}"), module_time, "–");
         let overhead = module_time.saturating_sub(native_time);
-        row(&format!("a module's overhead for a request, {how}"), overhead, "< 50 µs");
+        print_row(&format!("a module's overhead for a request, {description}"), overhead, "< 50 µs");
     }
+}
+
+/// Waits until the proxies are idle, and returns the mean time per request of `batches` of `pipelined` requests.
+fn time_after_idle(client: &mut Client, batches: usize, pipelined: usize) -> Duration {
+    let idle_at = Instant::now() + IDLE_DELAY;
+    while Instant::now() < idle_at {
+        std::hint::spin_loop();
+    }
+
+    (0..batches).map(|_| client.time_requests(pipelined)).sum::<Duration>() / (batches * pipelined) as u32
 }
 
 /// Pins this thread and its future threads to one core. Otherwise the kernel moves the slower proxy to a different core
 /// from the client, and the benchmark measures that core's wake-up time.
-fn run_on(core: usize) {
+fn pin_to_core(core: usize) {
     let mut cores = rustix::thread::CpuSet::new();
     cores.set(core);
     rustix::thread::sched_setaffinity(None, &cores).expect("there are two cores");
 }
 
-fn row(what: &str, time: Duration, goal: &str) {
-    println!("| {what} | {time:.1?} | {goal} |");
+fn print_row(label: &str, time: Duration, target: &str) {
+    println!("| {label} | {time:.1?} | {target} |");
 }
 
 fn median(mut times: Vec<Duration>) -> Duration {
@@ -189,9 +198,9 @@ async fn request(module: &Module) {
 }
 
 /// The baseline against which a module is compared.
-struct Native;
+struct NativeHandler;
 
-impl Modules for Native {
+impl Modules for NativeHandler {
     fn call(&self, _: ReplicaId, _: Request<Body>, _: WhenBusy) -> CallResult {
         Ok(Box::pin(async { Ok(Response::new(Body::whole("Hello, /\n"))) }))
     }
@@ -201,8 +210,11 @@ impl Modules for Native {
 fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataPlane, SocketAddr) {
     let config = Config { http: vec!["127.0.0.1:0".parse().expect("an address")], workers: 1, ..Config::default() };
     let plane = DataPlane::start(config, modules).expect("a proxy");
+
     let name: ServiceName = "hello/web".parse().expect("a name");
-    let (replica, revision, protocol) = (ReplicaId(1), Revision(1), Default::default());
+    let replica = ReplicaId(1);
+    let revision = Revision(1);
+    let protocol = Default::default();
     let backend = Backend { replica, revision, reach: Reach::Module, routed: None, weight: 1, protocol };
     let upstream = Upstream {
         backends: vec![backend],
@@ -221,11 +233,13 @@ fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataP
         leaving: BTreeMap::new(),
         endpoint: Default::default(),
     };
+
     let tables = Tables {
         routes: BTreeMap::from([(RouteKey::try_from("*/".to_owned()).expect("a route"), name.clone())]).into(),
         services: BTreeMap::from([(name, Arc::new(upstream))]),
         ..Tables::default()
     };
+
     runtime.block_on(plane.apply(Arc::new(tables)));
     let address = plane.addresses()[0];
     (plane, address)
@@ -248,30 +262,32 @@ impl Client {
     /// The time from sending `count` requests together until all responses have arrived.
     fn time_requests(&mut self, count: usize) -> Duration {
         let requests = b"GET / HTTP/1.1\r\nHost: bench\r\n\r\n".repeat(count);
-        let begin = Instant::now();
+        let started = Instant::now();
         self.stream.write_all(&requests).expect("the proxy reads, and a few requests fit into what waits for it");
-        let mut answers = [0; 16 << 10];
+
+        let mut responses = [0; 16 << 10];
         let mut filled = 0;
         loop {
-            match self.stream.read(&mut answers[filled..]) {
+            match self.stream.read(&mut responses[filled..]) {
                 Ok(0) => panic!("the proxy closed the connection"),
                 Ok(read) => filled += read,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
                 Err(error) => panic!("the proxy does not answer: {error}"),
             }
-            let answers = &answers[..filled];
-            let begun: Vec<usize> = memchr::memmem::find_iter(answers, b"HTTP/1.1 200 ").collect();
-            let last = begun.last().map_or(&[][..], |at| &answers[*at..]);
+
+            let responses = &responses[..filled];
+            let response_starts: Vec<usize> = memchr::memmem::find_iter(responses, b"HTTP/1.1 200 ").collect();
+            let last = response_starts.last().map_or(&[][..], |offset| &responses[*offset..]);
             // Every response is one line, chunked or not.
-            if begun.len() == count && (last.ends_with(b"\n0\r\n\r\n") || is_whole_with_length(last)) {
-                return begin.elapsed();
+            if response_starts.len() == count && (last.ends_with(b"\n0\r\n\r\n") || has_complete_body(last)) {
+                return started.elapsed();
             }
         }
     }
 }
 
-fn is_whole_with_length(answer: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(answer);
+fn has_complete_body(response: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(response);
     let Some((head, body)) = text.split_once("\r\n\r\n") else { return false };
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     length == Some(body.len())
