@@ -14,6 +14,7 @@ mod shop;
 mod steps;
 mod traffic;
 mod versions;
+mod violation;
 
 use std::env;
 use std::time::Instant;

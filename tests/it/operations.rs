@@ -51,8 +51,10 @@ fn every_operation_works_on_three_systemd_machines() {
     let filter = std::env::var(FILTER).unwrap_or_default();
     let steps: Vec<Step> = STEPS.iter().copied().filter(|(name, _)| name.contains(&filter)).collect();
     assert!(!steps.is_empty(), "the name of no step contains `{filter}`");
+
     let install = Install::start();
-    let (mut results, mut failed) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut failed = Vec::new();
     for (name, step) in steps {
         eprintln!("=== {name}");
         let started = Instant::now();
@@ -60,13 +62,14 @@ fn every_operation_works_on_three_systemd_machines() {
             install.reset();
             step(&install);
         }));
-        let took = started.elapsed();
+        let elapsed = started.elapsed();
         if result.is_err() {
-            install.print_logs(took);
+            install.print_logs(elapsed);
             failed.push(name);
         }
-        results.push(format!("{:<6}  {name} ({took:.1?})", if result.is_ok() { "ok" } else { "FAILED" }));
+        results.push(format!("{:<6}  {name} ({elapsed:.1?})", if result.is_ok() { "ok" } else { "FAILED" }));
     }
+
     eprintln!("{}", results.join("\n"));
     assert!(failed.is_empty(), "these steps failed: {}", failed.join(", "));
 }

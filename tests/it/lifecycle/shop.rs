@@ -104,17 +104,17 @@ impl Shop {
         let mut unavailable = self.removed_roles();
         unavailable.extend(outcome.interrupted);
 
-        let ran = self.machines.orca(1, &[&["-y"], arguments].concat());
-        match self.serving.after_exit(ran.code, requested) {
+        let output = self.machines.orca(1, &[&["-y"], arguments].concat());
+        match self.serving.after_exit(output.code, requested) {
             Some(project) => self.serving = project,
-            None => self.fail(&ran, &[format!("expected exit code {}", outcome.exit_code)]),
+            None => self.fail(&output, &[format!("expected exit code {}", outcome.exit_code)]),
         }
 
-        self.check(&ran, outcome, &unavailable);
-        ran
+        self.check(&output, outcome, &unavailable);
+        output
     }
 
-    fn check(&mut self, ran: &Ran, outcome: Outcome, unavailable: &[Role]) {
+    fn check(&mut self, output: &Ran, outcome: Outcome, unavailable: &[Role]) {
         let mut violations = self.traffic.check_requests(unavailable);
         violations.extend(versions::check(&self.serving, &addresses(&self.machines)));
 
@@ -122,33 +122,33 @@ impl Shop {
         violations.extend(late_failures.iter().map(|failure| format!("after the command, {failure}")));
         violations.extend(self.traffic.check_rows(&self.serving));
 
-        if ran.code != outcome.exit_code {
+        if output.code != outcome.exit_code {
             violations.push(format!("expected exit code {}", outcome.exit_code));
         }
         if !violations.is_empty() {
-            self.fail(ran, &violations);
+            self.fail(output, &violations);
         }
 
-        eprintln!("        exit {} after {:.1?}, {} rows", ran.code, ran.took, self.traffic.row_count());
+        eprintln!("        exit {} after {:.1?}, {} rows", output.code, output.took, self.traffic.row_count());
     }
 
     fn removed_roles(&self) -> Vec<Role> {
         Role::ALL.into_iter().filter(|role| !self.serving[*role].is_deployed).collect()
     }
 
-    fn fail(&self, ran: &Ran, violations: &[String]) -> ! {
+    fn fail(&self, output: &Ran, violations: &[String]) -> ! {
         self.print_output(&["ps"]);
         self.print_output(&["events", "--last", "40"]);
         for role in Role::ALL {
             self.print_output(&["logs", &self.serving[role].qualified_name(), "--tail", "10"]);
         }
 
-        panic!("{ran}--- violations after exit code {}\n{}", ran.code, violations.join("\n"));
+        panic!("{output}--- violations after exit code {}\n{}", output.code, violations.join("\n"));
     }
 
     fn print_output(&self, arguments: &[&str]) {
-        let ran = self.machines.orca(1, arguments);
-        eprintln!("--- orca {}\n{}{}", arguments.join(" "), ran.stdout, ran.stderr);
+        let output = self.machines.orca(1, arguments);
+        eprintln!("--- orca {}\n{}{}", arguments.join(" "), output.stdout, output.stderr);
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::project::Project;
 use super::project::Role::{self, Api, Chat, Db, Nginx, Php, Queue, Worker};
+use super::violation::Violation;
 use crate::acceptance::clients::{Clients, Request, http};
 use crate::support::{WAIT_TIMEOUT, wait_for};
 
@@ -84,14 +85,14 @@ impl Traffic {
     /// Returns a violation for each readable table that lacks acknowledged rows.
     pub fn check_rows(&self, project: &Project) -> Vec<String> {
         let readable = TABLES.iter().filter(|table| project.has_all(table.needs));
-        readable.filter_map(|table| self.check_table(table).err()).collect()
+        readable.filter_map(|table| self.check_table(table).err()).map(|violation| violation.to_string()).collect()
     }
 
     pub fn row_count(&self) -> usize {
         self.acknowledged[&ORDERS].len() + self.acknowledged[&JOBS].len()
     }
 
-    fn check_table(&self, table: &Table) -> Result<(), String> {
+    fn check_table(&self, table: &Table) -> Result<(), Violation> {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         let (missing, _) = wait_for("the queue to be processed", 2 * WAIT_TIMEOUT, || {
             let missing = self.missing_rows(table);
@@ -103,13 +104,13 @@ impl Traffic {
         let total = self.acknowledged[&table.writer].len();
         match missing? {
             0 => Ok(()),
-            count => Err(format!("`{}` lacks {count} of {total} acknowledged rows", table.request)),
+            count => Err(Violation(format!("`{}` lacks {count} of {total} acknowledged rows", table.request))),
         }
     }
 
-    fn missing_rows(&self, table: &Table) -> Result<usize, String> {
+    fn missing_rows(&self, table: &Table) -> Result<usize, Violation> {
         let body = http(self.nodes[0], 80, "api.test", table.request)
-            .map_err(|error| format!("`{}` failed: {:?}", table.request, error.to_string()))?;
+            .map_err(|error| Violation(format!("`{}` failed: {:?}", table.request, error.to_string())))?;
         let stored: BTreeSet<u64> = body.split_whitespace().map(|id| id.parse().unwrap()).collect();
 
         Ok(self.acknowledged[&table.writer].difference(&stored).count())

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 
 use super::project::Role::{self, Api, Chat, Db, Nginx, Php, Queue, Worker};
 use super::project::{Project, Service};
+use super::violation::Violation;
 use crate::acceptance::clients::http;
 
 /// The port of `visitor.mjs` on the first machine.
@@ -57,7 +58,7 @@ pub fn check(project: &Project, nodes: &[Ipv4Addr]) -> Vec<String> {
 }
 
 impl Endpoint {
-    fn check_served(&self, service: &Service, nodes: &[Ipv4Addr]) -> Result<(), String> {
+    fn check_served(&self, service: &Service, nodes: &[Ipv4Addr]) -> Result<(), Violation> {
         // A connection by name prefers replicas on the caller's node, so nginx may not reach all of them.
         let replicas_min = if self.needs.contains(&Nginx) { 1 } else { service.replicas };
 
@@ -65,7 +66,8 @@ impl Endpoint {
         for (count, node) in (1..=REQUESTS_MAX).zip(nodes.iter().cycle()) {
             let path =
                 if replicas.len() < replicas_min { self.path_excluding(&replicas) } else { self.path.to_owned() };
-            let id = replica_id(self.get(*node, &path), service).map_err(|error| format!("through {node}, {error}"))?;
+            let id = replica_id(self.get(*node, &path), service)
+                .map_err(|error| Violation(format!("through {node}, {error}")))?;
             replicas.insert(id);
             if count >= REQUESTS_MIN && replicas.len() >= replicas_min {
                 break;
@@ -73,14 +75,14 @@ impl Endpoint {
         }
 
         if !(replicas_min..=service.replicas).contains(&replicas.len()) {
-            return Err(format!("expected {} replicas, but {replicas:?} responded", service.replicas));
+            return Err(Violation(format!("expected {} replicas, but {replicas:?} responded", service.replicas)));
         }
         Ok(())
     }
 
-    fn check_removed(&self, node: Ipv4Addr) -> Result<(), String> {
+    fn check_removed(&self, node: Ipv4Addr) -> Result<(), Violation> {
         match self.get(node, self.path) {
-            Ok(body) => Err(format!("the removed service responded with `{body}`")),
+            Ok(body) => Err(Violation(format!("the removed service responded with `{body}`"))),
             Err(_) => Ok(()),
         }
     }
@@ -97,12 +99,12 @@ impl Endpoint {
 }
 
 /// The replica that sent the response, provided that it runs the expected version.
-fn replica_id(response: std::io::Result<String>, service: &Service) -> Result<String, String> {
+fn replica_id(response: std::io::Result<String>, service: &Service) -> Result<String, Violation> {
     let expected = service.version(&service.secret_value());
     let text = response.unwrap_or_else(|error| error.to_string());
 
     match text.rsplit_once(' ') {
         Some((version, id)) if version == expected => Ok(id.to_owned()),
-        _ => Err(format!("expected `{expected}`, received {text:?}")),
+        _ => Err(Violation(format!("expected `{expected}`, received {text:?}"))),
     }
 }

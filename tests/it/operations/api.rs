@@ -1,6 +1,6 @@
 //! Jobs, backups, volumes and drain over the HTTP API.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::install::{Install, list, machine_of};
 use super::project::Project;
@@ -18,12 +18,12 @@ pub fn job(install: &Install) {
     install.api("GET", "jobs", None).prints(&["report/report"]);
 
     let started = install.api("POST", &format!("{path}/run"), None).json();
-    let find_finished = || {
+    let (attempt, _) = wait_for(&format!("the result of {started}"), WAIT_TIMEOUT, || {
         let attempts = list(&install.api("GET", &format!("{path}/attempts"), None).json()["attempts"]);
         attempts.into_iter().find(|attempt| attempt["number"] == started["attempt"] && !attempt["result"].is_null())
-    };
-    let (attempt, _) = wait_for(&format!("the result of {started}"), WAIT_TIMEOUT, find_finished);
+    });
     assert_eq!(attempt["result"]["exited"]["code"], 0, "{attempt}");
+
     let logs = format!("{path}/logs?replica={}", attempt["replica"]);
     wait_until("the job's output", WAIT_TIMEOUT, || install.api("GET", &logs, None).stdout.contains("job-output"));
 }
@@ -32,9 +32,9 @@ pub fn backup_and_restore(install: &Install) {
     let project = Project::with_volume(install, "store", "");
     let path = format!("services/{}/backups", project.service);
     assert_step(&install.api("POST", &path, None), "made");
-    let listed = install.api("GET", "backups", None).json();
-    let volume = list(&listed["volumes"]).into_iter().find(|volume| volume["volume"] == "store/data");
-    assert_eq!(volume.map(|volume| list(&volume["snapshots"]).len()), Some(1), "{listed}");
+    let listing = install.api("GET", "backups", None).json();
+    let volume = list(&listing["volumes"]).into_iter().find(|volume| volume["volume"] == "store/data");
+    assert_eq!(volume.map(|volume| list(&volume["snapshots"]).len()), Some(1), "{listing}");
 
     project.write_note("overwritten");
     assert_step(&install.api("POST", &format!("{path}/restore"), None), "restored");
@@ -46,9 +46,10 @@ pub fn volume_move(install: &Install) {
     let target = project.machine() % 3 + 1;
     let body = json!({ "to": format!("n{target}") });
     assert_step(&install.api("POST", "volumes/files/data/move", Some(&body)), "moved");
-    let listed = install.api("GET", "volumes", None).json();
-    let volume = list(&listed["volumes"]).into_iter().find(|volume| volume["name"] == "files/data");
-    assert_eq!(volume.map(|volume| machine_of(&volume["node"])), Some(target), "{listed}");
+
+    let listing = install.api("GET", "volumes", None).json();
+    let volume = list(&listing["volumes"]).into_iter().find(|volume| volume["name"] == "files/data");
+    assert_eq!(volume.map(|volume| machine_of(&volume["node"])), Some(target), "{listing}");
     project.wait_for_note("original");
     assert_eq!(project.machine(), target);
 }
@@ -56,17 +57,19 @@ pub fn volume_move(install: &Install) {
 pub fn drain(install: &Install) {
     let project = Project::stateless(install, "front");
     let machine = project.machine();
-    let duty = || {
-        let nodes = list(&install.api("GET", "nodes", None).json()["nodes"]);
-        nodes.iter().find(|node| machine_of(&node["name"]) == machine).unwrap()["duty"].clone()
-    };
 
     install.api("POST", &format!("nodes/n{machine}/drain"), None);
-    assert_eq!(duty(), "drain");
+    assert_eq!(availability(install, machine), "drain");
     project.wait_until_moved_from(machine);
     install.wait_for_body(&project.host, "/version", "1");
 
     install.api("POST", &format!("nodes/n{machine}/undrain"), None);
-    assert_eq!(duty(), "serve");
+    assert_eq!(availability(install, machine), "serve");
     assert_eq!(Project::pinned(install, "back", machine).machine(), machine);
+}
+
+/// Whether the node on this machine serves or is drained, according to the API.
+fn availability(install: &Install, machine: u8) -> Value {
+    let nodes = list(&install.api("GET", "nodes", None).json()["nodes"]);
+    nodes.iter().find(|node| machine_of(&node["name"]) == machine).unwrap()["duty"].clone()
 }

@@ -38,8 +38,10 @@ impl Install {
             cluster.install(machine, &[]);
         }
         cluster.wait_for_voters(1, MACHINES.len());
+
         cluster.write(1, "/root/cluster.toml", "[backup]\nrepository = \"/srv/shared/backups\"\n");
         cluster.orca(1, &["deploy", "-y", "-f", "/root/cluster.toml"]).succeeded();
+
         cluster.shell(1, &format!("orca certs trust --api >{API_CERTIFICATE}"));
         let token = cluster.orca(1, &["--quiet", "token", "create", "operator", "--role", "admin"]).succeeded().stdout;
         Install { cluster, token: token.trim().to_owned() }
@@ -58,7 +60,7 @@ impl Install {
         }
     }
 
-    /// Prints the end of each server's log of this period.
+    /// Prints the last lines that each server logged within `period`.
     pub fn print_logs(&self, period: Duration) {
         let since = format!("--since=-{}s", period.as_secs() + 1);
         for machine in MACHINES.map(|number| self.cluster.machine(number)) {
@@ -83,8 +85,9 @@ impl Install {
     }
 
     pub fn leader(&self) -> u8 {
-        let find = || self.nodes().into_iter().find(|node| node["leads"] == true);
-        machine_of(&wait_for("a leader", WAIT_TIMEOUT, find).0["name"])
+        let (leader, _) =
+            wait_for("a leader", WAIT_TIMEOUT, || self.nodes().into_iter().find(|node| node["leads"] == true));
+        machine_of(&leader["name"])
     }
 
     pub fn followers(&self) -> [u8; 2] {
@@ -94,7 +97,8 @@ impl Install {
 
     /// `orca` on a workstation that knows the address of only this machine.
     pub fn client(&self, machine: u8) -> Command {
-        let (mut command, home) = (Command::new(orca_binary()), self.cluster.directory());
+        let mut command = Command::new(orca_binary());
+        let home = self.cluster.directory();
         command.current_dir(home).env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("HOME", home);
         command.env("ORCA_ADDRESS", self.cluster.machine(machine).control()).env("ORCA_TOKEN", &self.token);
         command.env("LC_ALL", "C.UTF-8");
@@ -110,8 +114,9 @@ impl Install {
 
     #[track_caller]
     pub fn wait_for_body(&self, host: &str, path: &str, expected: &str) {
-        let matches = || self.get(host, path).filter(|body| body == expected);
-        wait_for(&format!("`{expected}` from {host}{path}"), WAIT_TIMEOUT, matches);
+        wait_for(&format!("`{expected}` from {host}{path}"), WAIT_TIMEOUT, || {
+            self.get(host, path).filter(|body| body == expected)
+        });
     }
 
     /// Sends an HTTPS request to a follower, which forwards it to the leader. `path` is relative to `/api/v1`.
@@ -124,7 +129,8 @@ impl Install {
     /// Sends a request as the administrator. It must succeed, and its response must be complete.
     #[track_caller]
     pub fn api(&self, method: &str, path: &str, body: Option<&Value>) -> Ran {
-        let (bearer, body) = (format!("Authorization: Bearer {}", self.token), body.map(ToString::to_string));
+        let bearer = format!("Authorization: Bearer {}", self.token);
+        let body = body.map(ToString::to_string);
         let mut options = vec!["--request", method, "--header", bearer.as_str()];
         if let Some(body) = &body {
             options.extend(["--header", "Content-Type: application/json", "--data-binary", body.as_str()]);

@@ -33,9 +33,9 @@ impl<'a> Project<'a> {
         Project::from_toml(install, name, &container(name, "1", &format!("placement.node = \"n{machine}\"")))
     }
 
-    /// A service with a volume in which the note is `original`. `more` is further TOML of the service.
-    pub fn with_volume(install: &'a Install, name: &'static str, more: &str) -> Project<'a> {
-        let keys = format!("volume = [{{ name = \"data\", path = \"/data\" }}]\n{more}");
+    /// A service with a volume in which the note is `original`. `extra_toml` is appended to the service's definition.
+    pub fn with_volume(install: &'a Install, name: &'static str, extra_toml: &str) -> Project<'a> {
+        let keys = format!("volume = [{{ name = \"data\", path = \"/data\" }}]\n{extra_toml}");
         let project = Project::from_toml(install, name, &container(name, "1", &keys));
         project.write_note("original");
         project
@@ -60,8 +60,8 @@ impl<'a> Project<'a> {
     pub fn wait_until_moved_from(&self, machine: u8) {
         wait_until(&format!("{} to leave n{machine}", self.service), WAIT_TIMEOUT, || {
             let status = self.status();
-            let is_elsewhere = |replica: &Value| machine_of(&replica["node_name"]) != machine;
-            status["ready"] == 1 && list(&status["replicas"]).iter().all(is_elsewhere)
+            status["ready"] == 1
+                && list(&status["replicas"]).iter().all(|replica| machine_of(&replica["node_name"]) != machine)
         });
     }
 

@@ -12,37 +12,36 @@ pub fn with_input(install: &Install) {
          wc -c <output; sha256sum <input; sha256sum <output",
         project.service
     );
-    let printed = install.cluster.shell(client, &script);
-    let lines: Vec<&str> = printed.lines().collect();
-    assert!(matches!(lines[..], ["5000000", sent, received] if sent == received), "{printed}");
+    let stdout = install.cluster.shell(client, &script);
+    let lines: Vec<&str> = stdout.lines().collect();
+    assert!(matches!(lines[..], ["5000000", sent, received] if sent == received), "{stdout}");
 }
 
 pub fn with_terminal(install: &Install) {
     let [client, node] = install.followers();
     let project = Project::pinned(install, "console", node);
     let terminal = Terminal::open(install.client(client));
-    let run = |command: &str| {
-        let orca = orca_binary();
-        terminal.runs(&format!(
-            "{} run {} -- {command}; echo {command} ended with $?",
-            orca.display(),
-            project.service
-        ));
-    };
 
-    run("cat");
-    let find_node = || {
+    run_in_terminal(&terminal, &project, "cat");
+    let (command_node, _) = wait_for("the node of the command", WAIT_TIMEOUT, || {
         let history = install.cluster.orca(1, &["job", "history", &project.service, "--json"]);
-        let attempts = list(Some(history).filter(|ran| ran.code == 0)?.json().get("attempts")?);
+        let attempts = list(Some(history).filter(|output| output.code == 0)?.json().get("attempts")?);
         attempts.last()?.get("node").map(machine_of)
-    };
-    assert_eq!(wait_for("the node of the command", WAIT_TIMEOUT, find_node).0, node);
+    });
+    assert_eq!(command_node, node);
+
     terminal.runs("typed-line");
     wait_until("the echo and the output", WAIT_TIMEOUT, || terminal.screen().matches("typed-line").count() >= 2);
     terminal.presses("C-d");
     terminal.sees("cat ended with 0");
 
-    run("size");
+    run_in_terminal(&terminal, &project, "size");
     terminal.sees("100x30");
     terminal.sees("size ended with 0");
+}
+
+/// Enters an `orca run` command, followed by an `echo` of its exit code.
+fn run_in_terminal(terminal: &Terminal, project: &Project<'_>, command: &str) {
+    let orca = orca_binary();
+    terminal.runs(&format!("{} run {} -- {command}; echo {command} ended with $?", orca.display(), project.service));
 }

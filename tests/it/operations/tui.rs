@@ -1,5 +1,7 @@
 //! `orca tui` on a workstation.
 
+use serde_json::Value;
+
 use super::install::{Install, list};
 use super::project::{NOTE, Project};
 use crate::support::{Terminal, WAIT_TIMEOUT, wait_until};
@@ -45,12 +47,13 @@ pub fn findings(install: &Install) {
     });
 }
 
+fn blog_webhook(install: &Install) -> Option<Value> {
+    let webhooks = list(&install.json(&["webhooks", "list"])["webhooks"]);
+    webhooks.into_iter().find(|webhook| webhook["name"].as_str().is_some_and(|name| name.contains("blog")))
+}
+
 pub fn webhooks(install: &Install) {
     let project = Project::stateless(install, "blog");
-    let stored = || {
-        let webhooks = list(&install.json(&["webhooks", "list"])["webhooks"]);
-        webhooks.into_iter().find(|webhook| webhook["name"].as_str().is_some_and(|name| name.contains("blog")))
-    };
     let terminal = dashboard(install);
     terminal.runs(":webhooks");
     terminal.types("a");
@@ -59,7 +62,7 @@ pub fn webhooks(install: &Install) {
     (0..3).for_each(|_| terminal.presses("Tab"));
     terminal.runs(&project.service);
     terminal.sees("Secret (shown only once)");
-    let created = stored().unwrap();
+    let created = blog_webhook(install).unwrap();
 
     terminal.runs(":webhooks");
     terminal.runs("/blog");
@@ -70,14 +73,14 @@ pub fn webhooks(install: &Install) {
     terminal.presses("C-u");
     terminal.runs("release");
     terminal.sees("was changed");
-    let edited = stored().unwrap();
+    let edited = blog_webhook(install).unwrap();
     assert_eq!((edited["branch"].as_str(), &edited["url"]), (Some("release"), &created["url"]));
 
     terminal.presses("C-d");
     terminal.sees("Remove webhook");
     terminal.types("y");
     terminal.sees("Webhooks  0  /blog");
-    assert_eq!(stored(), None);
+    assert_eq!(blog_webhook(install), None);
 }
 
 pub fn drain(install: &Install) {
@@ -95,7 +98,8 @@ pub fn drain(install: &Install) {
 }
 
 pub fn failover(install: &Install) {
-    let (leader, [follower, _]) = (install.leader(), install.followers());
+    let leader = install.leader();
+    let [follower, _] = install.followers();
     let project = Project::pinned(install, "search", follower);
     let terminal = Terminal::dashboard(install.client(leader));
     terminal.runs(&format!("/{}", project.service));

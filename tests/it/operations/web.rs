@@ -8,10 +8,16 @@ use crate::support::{Load, Rates, WAIT_TIMEOUT, WebDashboard, wait_for, wait_unt
 
 /// The body of a response, which must have status 200.
 #[track_caller]
-fn body(dashboard: &WebDashboard, key: &str, method: &str, path: &str) -> Value {
+fn response_body(dashboard: &WebDashboard, key: &str, method: &str, path: &str) -> Value {
     let (status, body) = dashboard.send(method, path, key);
     assert_eq!(status, 200, "{method} {path}: {body}");
     body
+}
+
+/// Whether a metrics sample has requests, latency, memory and a ready replica.
+fn is_complete(sample: &Value) -> bool {
+    let fields = ["requests", "p99_us", "memory_bytes", "ready"];
+    fields.into_iter().all(|field| sample[field].as_f64().is_some_and(|value| value > 0.0))
 }
 
 pub fn pages_and_scale(install: &Install) {
@@ -20,49 +26,48 @@ pub fn pages_and_scale(install: &Install) {
     let load =
         Load::start(install.cluster.target(other, "catalog"), Rates { keep_alive: 5, close: 0, ..Rates::plain() });
     let dashboard = WebDashboard::start(install.client(follower));
-    let (key, service) = (dashboard.sign_in(), format!("services/{}", project.service));
-    let get = |path: &str| body(&dashboard, &key, "GET", path);
+    let key = dashboard.sign_in();
+    let service = format!("services/{}", project.service);
+    let get = |path: &str| response_body(&dashboard, &key, "GET", path);
 
     let overview = get("overview");
     assert_eq!(list(&overview["sections"][1]["blocks"][0]["table"]["rows"]).len(), 3, "the nodes of {overview}");
     assert!(list(&overview["services"]["rows"]).iter().any(|row| row["service"] == project.service), "{overview}");
     assert_eq!(get(&service)["replicas"], 1);
 
-    let is_complete = |sample: &Value| {
-        let is_positive = |field: &str| sample[field].as_f64().is_some_and(|value| value > 0.0);
-        ["requests", "p99_us", "memory_bytes", "ready"].into_iter().all(is_positive)
-    };
-    let find_history = || {
+    let (history, _) = wait_for("a sample with requests, latency and memory", WAIT_TIMEOUT, || {
         let history = get(&format!("{service}/metrics"));
         list(&history["samples"]).iter().any(is_complete).then_some(history)
-    };
-    let (history, _) = wait_for("a sample with requests, latency and memory", WAIT_TIMEOUT, find_history);
+    });
     assert_eq!(history["deploys"][0]["service"], project.service, "{history}");
 
-    body(&dashboard, &key, "POST", &format!("{service}/scale/3"));
+    response_body(&dashboard, &key, "POST", &format!("{service}/scale/3"));
     wait_until("three ready replicas", WAIT_TIMEOUT, || project.status()["ready"] == 3);
     assert_eq!(get(&service)["replicas"], 3);
     load.stop();
 }
 
 pub fn failover(install: &Install) {
-    let (leader, [follower, _]) = (install.leader(), install.followers());
+    let leader = install.leader();
+    let [follower, _] = install.followers();
     let project = Project::pinned(install, "portal", follower);
     let dashboard = WebDashboard::start(install.client(leader));
-    let (key, service) = (dashboard.sign_in(), format!("services/{}", project.service));
-    assert_eq!(body(&dashboard, &key, "GET", &service)["replicas"], 1);
+    let key = dashboard.sign_in();
+    let service = format!("services/{}", project.service);
+    assert_eq!(response_body(&dashboard, &key, "GET", &service)["replicas"], 1);
 
     install.cluster.run(leader, &["systemctl", "stop", "orca"]).succeeded();
-    let took = wait_until("an overview from the new leader", WAIT_TIMEOUT, || {
+    let elapsed = wait_until("an overview from the new leader", WAIT_TIMEOUT, || {
         let (status, response) = dashboard.send("GET", "overview", &key);
         if status != 200 {
             eprintln!("status {status}: {response}");
         }
         status == 200
     });
-    eprintln!("the overview was available {took:.1?} after the leader had stopped");
-    body(&dashboard, &key, "POST", &format!("{service}/scale/2"));
+    eprintln!("the overview was available {elapsed:.1?} after the leader had stopped");
+
+    response_body(&dashboard, &key, "POST", &format!("{service}/scale/2"));
     wait_until("two ready replicas on the page", WAIT_TIMEOUT, || {
-        body(&dashboard, &key, "GET", &service)["summary"].to_string().contains("2/2 ready")
+        response_body(&dashboard, &key, "GET", &service)["summary"].to_string().contains("2/2 ready")
     });
 }

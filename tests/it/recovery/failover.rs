@@ -10,12 +10,12 @@ use crate::support::{Cluster, requires_machines};
 const WRITE_MAX: Duration = Duration::from_secs(4);
 
 #[test]
-fn a_write_leaves_a_leader_that_is_cut_off() {
+fn a_write_fails_over_from_a_partitioned_leader() {
     requires_machines!();
     let cluster = Cluster::start(3, 0);
     cluster.wait_for_voters(1, 3);
-    let listed = cluster.json_from_here(&["nodes"]);
-    let leader = listed["nodes"].as_array().unwrap().iter().find(|node| node["leads"] == true).unwrap();
+    let listing = cluster.json_from_here(&["nodes"]);
+    let leader = listing["nodes"].as_array().unwrap().iter().find(|node| node["leads"] == true).unwrap();
     let leader = (1..=3).find(|number| leader["name"] == format!("n{number}")).unwrap();
 
     cluster.bed().cut(leader, &[1, 2, 3], Direction::Both).unwrap();

@@ -1,4 +1,4 @@
-//! The control of the linearizability check: a client with a seeded bug must fail it.
+//! The negative control of the linearizability check: a client with a seeded bug must fail it.
 
 use orca_test_bed::Direction;
 use orca_tests::history::Violation;
@@ -25,8 +25,8 @@ fn a_client_that_accepts_stale_reads_as_current_is_not_linearizable() {
         for read in &mut history.reads {
             read.is_stale = false;
         }
-        let checked = history.check();
-        let is_detected = matches!(checked, Err(Violation::WentBackwards { .. } | Violation::MissedWrite { .. }));
-        assert!(is_detected, "{checked:?} for {history:?}");
+        let result = history.check();
+        let is_detected = matches!(result, Err(Violation::WentBackwards { .. } | Violation::MissedWrite { .. }));
+        assert!(is_detected, "{result:?} for {history:?}");
     }
 }

@@ -13,8 +13,8 @@ use crate::support::{
 const DETECTION_MAX: Duration = Duration::from_secs(10);
 
 fn node(cluster: &Cluster, machine: u8) -> Value {
-    let listed = cluster.orca(1, &["nodes", "--json"]).succeeded().json();
-    listed["nodes"].as_array().unwrap().iter().find(|node| node["name"] == format!("n{machine}")).unwrap().clone()
+    let listing = cluster.orca(1, &["nodes", "--json"]).succeeded().json();
+    listing["nodes"].as_array().unwrap().iter().find(|node| node["name"] == format!("n{machine}")).unwrap().clone()
 }
 
 /// The probe result that one machine reports for the first mesh port of another.
@@ -27,7 +27,12 @@ fn link(cluster: &Cluster, from: u8, to: u8) -> Value {
 
 fn db_status(cluster: &Cluster, machine: u8) -> Option<u16> {
     let address = SocketAddr::from((cluster.machine(machine).address(), 80));
-    request(address, "GET", "/version", &[("host", "db.test")], b"").ok().map(|answer| answer.status)
+    request(address, "GET", "/version", &[("host", "db.test")], b"").ok().map(|response| response.status)
+}
+
+/// Inserts (`-I`) or deletes (`-D`) the rule that blocks the mesh ports of the second machine.
+fn change_firewall(cluster: &Cluster, action: &str) {
+    cluster.run(2, &["iptables", action, "INPUT", "-p", "udp", "--dport", "6881:6884", "-j", "DROP"]).succeeded();
 }
 
 #[test]
@@ -41,13 +46,10 @@ fn a_blocked_mesh_port_is_reported_and_a_cut_link_to_the_leader_keeps_the_databa
     let times_out = |from, to| link(&cluster, from, to)["unreachable"]["failure"] == "timeout";
     wait_until("successful probes", WAIT_TIMEOUT, || is_reachable(1, 2) && is_reachable(3, 2));
 
-    let firewall = |change| {
-        cluster.run(2, &["iptables", change, "INPUT", "-p", "udp", "--dport", "6881:6884", "-j", "DROP"]).succeeded();
-    };
-    firewall("-I");
+    change_firewall(&cluster, "-I");
     wait_until("failed probes in both directions", DETECTION_MAX, || times_out(1, 2) && times_out(2, 1));
     assert!(is_reachable(1, 3));
-    firewall("-D");
+    change_firewall(&cluster, "-D");
     wait_until("the end of the block", WAIT_TIMEOUT, || {
         is_reachable(1, 2) && is_reachable(3, 2) && db_status(&cluster, 3) == Some(200)
     });

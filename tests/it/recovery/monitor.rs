@@ -7,24 +7,29 @@ use crate::support::{Collector, Node, WAIT_TIMEOUT, wait_until};
 /// The monitor waits a minute before each notification, and some symptoms take as long to appear or expire.
 const NOTIFIED_WITHIN: Duration = Duration::from_secs(240);
 
+/// The number of distinct notifications of a kind whose text contains `part`.
+fn count_notifications(hook: &Collector, kind: &str, part: &str) -> usize {
+    let events = hook.requests().into_iter().map(|(_, _, body)| body["event"].clone());
+    let mut events: Vec<_> =
+        events.filter(|event| event["kind"] == kind && event["text"].as_str().unwrap().contains(part)).collect();
+    // A new leader can deliver the last event again. It has the same index and time.
+    events.dedup();
+    events.len()
+}
+
 #[test]
 fn a_failed_server_and_a_lost_quorum_are_each_notified_once() {
     let hook = Collector::start();
     let mut first = Node::start();
-    let (mut second, mut third) = (first.join("n2", &[]), first.join("n3", &[]));
+    let mut second = first.join("n2", &[]);
+    let mut third = first.join("n3", &[]);
     wait_until("three voters", WAIT_TIMEOUT, || {
         first.json(&["nodes"])["nodes"].as_array().unwrap().iter().all(|node| node["votes"] == true)
     });
+
     let settings = format!("[[notify]]\nwebhook = \"http://{}/hook\"\n", hook.address);
     assert_eq!(first.api("PUT", "/api/v1/settings", &settings).status, 200);
-    let count = |kind: &str, part: &str| {
-        let events = hook.requests().into_iter().map(|(_, _, body)| body["event"].clone());
-        let mut events: Vec<_> =
-            events.filter(|event| event["kind"] == kind && event["text"].as_str().unwrap().contains(part)).collect();
-        // A new leader can deliver the last event again. It has the same index and time.
-        events.dedup();
-        events.len()
-    };
+    let count = |kind: &str, part: &str| count_notifications(&hook, kind, part);
 
     third.kill9();
     wait_until("the notification about n3", NOTIFIED_WITHIN, || count("problem_found", "n3") > 0);
@@ -35,11 +40,11 @@ fn a_failed_server_and_a_lost_quorum_are_each_notified_once() {
         count("problem_cleared", "n3") == count("problem_found", "n3")
     });
 
-    let lost = "n1 cannot reach a quorum";
+    let quorum_lost = "n1 cannot reach a quorum";
     second.kill9();
     third.kill9();
-    wait_until("the notification about the quorum", NOTIFIED_WITHIN, || count("problem_found", lost) > 0);
+    wait_until("the notification about the quorum", NOTIFIED_WITHIN, || count("problem_found", quorum_lost) > 0);
     second.boot();
-    wait_until("its resolution", NOTIFIED_WITHIN, || count("problem_cleared", lost) > 0);
-    assert_eq!((count("problem_found", lost), count("problem_cleared", lost)), (1, 1));
+    wait_until("its resolution", NOTIFIED_WITHIN, || count("problem_cleared", quorum_lost) > 0);
+    assert_eq!((count("problem_found", quorum_lost), count("problem_cleared", quorum_lost)), (1, 1));
 }

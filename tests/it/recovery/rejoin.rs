@@ -15,7 +15,7 @@ use crate::support::{
 const A_MONTH_LATER: [&str; 4] =
     ["env", "LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1", "FAKETIME=+30d", "FAKETIME_DONT_FAKE_MONOTONIC=1"];
 
-fn start_later(cluster: &Cluster, machine: u8, arguments: &[&str]) {
+fn start_a_month_later(cluster: &Cluster, machine: u8, arguments: &[&str]) {
     let log = File::options().append(true).open(cluster.machine(machine).orca_log()).unwrap();
     let mut command = cluster.machine(machine).command("setsid").unwrap();
     command.arg("--fork").args(A_MONTH_LATER).arg("orca").args(arguments);
@@ -23,7 +23,7 @@ fn start_later(cluster: &Cluster, machine: u8, arguments: &[&str]) {
 }
 
 /// Gives a machine another address in the network of the test.
-fn renumber(cluster: &Cluster, machine: u8) -> Ipv4Addr {
+fn change_address(cluster: &Cluster, machine: u8) -> Ipv4Addr {
     let old = cluster.machine(machine).address();
     let [a, b, c, last] = old.octets();
     let new = Ipv4Addr::new(a, b, c, last + 100);
@@ -36,11 +36,11 @@ fn join_token(created: Ran) -> String {
     created.succeeded().stdout.split_whitespace().skip_while(|word| *word != "--token").nth(1).unwrap().to_owned()
 }
 
-fn node(listed: &Ran, name: &str) -> Option<Value> {
-    if listed.code != 0 {
+fn node(listing: &Ran, name: &str) -> Option<Value> {
+    if listing.code != 0 {
         return None;
     }
-    listed.json()["nodes"].as_array()?.iter().find(|node| node["name"] == name).cloned()
+    listing.json()["nodes"].as_array()?.iter().find(|node| node["name"] == name).cloned()
 }
 
 /// Waits until the file in the volume on n2 can be read through the proxy at this address.
@@ -51,6 +51,11 @@ fn wait_for_data(proxy: Ipv4Addr) {
     });
 }
 
+/// Whether n2 is alive, and has this ID and address.
+fn is_n2_alive_at(listing: &Ran, id: &Value, address: &str) -> bool {
+    node(listing, "n2").is_some_and(|n2| n2["id"] == *id && n2["condition"] == "alive" && n2["address"] == address)
+}
+
 #[test]
 fn a_cluster_returns_after_a_month_with_new_addresses_and_a_removed_node_stays_out() {
     requires_machines!();
@@ -59,21 +64,19 @@ fn a_cluster_returns_after_a_month_with_new_addresses_and_a_removed_node_stays_o
     cluster.deploy(1, &container("db", "1", db)).succeeded();
     cluster.run(2, &["sh", "-c", "echo kept >/var/lib/docker/volumes/orca-it.data/_data/row"]).succeeded();
     let id = node(&cluster.orca(1, &["nodes", "--json"]), "n2").unwrap()["id"].clone();
-    let admin = cluster.orca(1, &["--quiet", "token", "create", "test", "--role", "admin"]).succeeded().stdout;
+    let admin_token = cluster.orca(1, &["--quiet", "token", "create", "test", "--role", "admin"]).succeeded().stdout;
+
     cluster.machine(3).kill(Part::Orca).unwrap();
     cluster.orca(1, &["node", "rm", "n3", "--force", "-y"]).succeeded();
     cluster.machine(1).kill(Part::Orca).unwrap();
     cluster.machine(2).kill(Part::Orca).unwrap();
 
     // All certificates have expired, and the agent has a new address.
-    let agent = renumber(&cluster, 2).to_string();
-    start_later(&cluster, 1, &["server", "--listen", &cluster.machine(1).control()]);
-    start_later(&cluster, 2, &["server"]);
-    start_later(&cluster, 3, &["server"]);
-    let has_returned = |listed: Ran| {
-        let n2 = node(&listed, "n2");
-        n2.is_some_and(|n2| n2["id"] == id && n2["condition"] == "alive" && n2["address"] == agent.as_str())
-    };
+    let agent_address = change_address(&cluster, 2).to_string();
+    start_a_month_later(&cluster, 1, &["server", "--listen", &cluster.machine(1).control()]);
+    start_a_month_later(&cluster, 2, &["server"]);
+    start_a_month_later(&cluster, 3, &["server"]);
+    let has_returned = |listing: Ran| is_n2_alive_at(&listing, &id, &agent_address);
     wait_until("n2 at its new address", WAIT_TIMEOUT, || {
         has_returned(cluster.run(1, &[&A_MONTH_LATER[..], &["orca", "nodes", "--json"]].concat()))
     });
@@ -85,19 +88,25 @@ fn a_cluster_returns_after_a_month_with_new_addresses_and_a_removed_node_stays_o
     // The only server moves while the agent is off.
     cluster.machine(2).kill(Part::Orca).unwrap();
     cluster.machine(1).kill(Part::Orca).unwrap();
-    let server = renumber(&cluster, 1);
+    let server = change_address(&cluster, 1);
     let control = format!("{server}:6880");
-    start_later(&cluster, 1, &["server", "--listen", &control]);
-    let (address, token) = (format!("ORCA_ADDRESS={control}"), format!("ORCA_TOKEN={}", admin.trim()));
+    start_a_month_later(&cluster, 1, &["server", "--listen", &control]);
+    let address = format!("ORCA_ADDRESS={control}");
+    let token = format!("ORCA_TOKEN={}", admin_token.trim());
     let orca = |arguments: &[&str]| {
         cluster.run(1, &[&A_MONTH_LATER[..], &[address.as_str(), token.as_str(), "orca"], arguments].concat())
     };
     wait_until("n1 at its new address", WAIT_TIMEOUT, || {
         node(&orca(&["nodes", "--json"]), "n1").is_some_and(|n1| n1["address"] == control.as_str())
     });
-    start_later(&cluster, 2, &["join", &control, "--token", &join_token(orca(&["token", "create", "--join"]))]);
+    start_a_month_later(&cluster, 2, &["join", &control, "--token", &join_token(orca(&["token", "create", "--join"]))]);
     wait_until("n2 with the moved server", WAIT_TIMEOUT, || has_returned(orca(&["nodes", "--json"])));
     wait_for_data(server);
+}
+
+/// Whether `machine` reports the node `name` as the leader.
+fn is_leader(cluster: &Cluster, machine: u8, name: &str) -> bool {
+    node(&cluster.orca(machine, &["nodes", "--json"]), name).is_some_and(|node| node["leads"] == true)
 }
 
 #[test]
@@ -121,17 +130,18 @@ fn two_servers_and_a_witness_survive_the_loss_of_the_leader() {
     let doctor = cluster.orca(3, &["doctor"]).stdout;
     assert!(doctor.contains("raft") && !doctor.contains("install Docker"), "{doctor}");
 
-    let leads = |asked: u8, name: &str| {
-        node(&cluster.orca(asked, &["nodes", "--json"]), name).is_some_and(|node| node["leads"] == true)
-    };
-    let leader = wait_for("a full server to lead", WAIT_TIMEOUT, || (1..=2u8).find(|n| leads(1, &format!("n{n}")))).0;
+    let (leader, _) = wait_for("a full server to lead", WAIT_TIMEOUT, || {
+        (1..=2u8).find(|number| is_leader(&cluster, 1, &format!("n{number}")))
+    });
     assert!(cluster.orca(leader, &["doctor"]).stdout.contains("node n3 docker  not needed on a witness"));
     let mut diagnosis = Diagnosis::default();
     diagnosis.healthy(&cluster, "with a witness", &[1, 2, 3]);
+
     let survivor = 3 - leader;
     cluster.machine(leader).kill(Part::Machine).unwrap();
-    wait_until("the other server to lead", WAIT_TIMEOUT, || leads(survivor, &format!("n{survivor}")));
+    wait_until("the other server to lead", WAIT_TIMEOUT, || is_leader(&cluster, survivor, &format!("n{survivor}")));
     diagnosis.broken(&cluster, "lost leader with a witness", &[survivor, 3], &[Cause::silent_node(leader)]);
+
     cluster.machine(3).kill(Part::Orca).unwrap();
     cluster.machine(3).start_orca(&["server"]).unwrap();
     // The restart interrupts the quorum. The witness may win the election, and transfer its leadership during the deploy.

@@ -18,8 +18,8 @@ fn the_survivor_of_two_servers_serves_stale_reads() {
 
     cluster.machine(1).kill(Part::Machine).unwrap();
     wait_until("the lost server to be unknown", WAIT_TIMEOUT, || {
-        let listed = cluster.orca(2, &["nodes", "--json"]);
-        listed.code == 11 && listed.stdout.contains(r#""condition":"unknown""#)
+        let listing = cluster.orca(2, &["nodes", "--json"]);
+        listing.code == 11 && listing.stdout.contains(r#""condition":"unknown""#)
     });
     let status = cluster.orca(2, &["status", "--json"]).exited(11).says(&["stale", "n2", "log index"]).json();
     assert_eq!(status["stale"], true);
@@ -27,10 +27,12 @@ fn the_survivor_of_two_servers_serves_stale_reads() {
     assert_eq!(status["nodes"][1]["condition"], "alive");
     assert_eq!(status["services"][0]["state"], "unknown");
     assert_eq!(status["services"][0]["replicas"][0]["phase"], "unknown");
+
     for read in ["why web", "ask", "history web", "token list", "volume ls", "backup list", "job ls"] {
         let arguments: Vec<&str> = read.split(' ').chain(["--json"]).collect();
         assert_eq!(cluster.orca(2, &arguments).exited(11).json()["stale"], true, "{read}");
     }
+
     let events = cluster.orca(2, &["events", "--json"]).exited(11).json_lines();
     assert!(events.iter().all(|line| line["stale"] == true), "{events:?}");
     assert_eq!(events.last().unwrap()["exit_code"], 11);

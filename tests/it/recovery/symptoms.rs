@@ -10,10 +10,10 @@ use crate::support::{
 
 const SERVERS: [u8; 2] = [1, 2];
 const AGENT: u8 = 3;
-/// Misses that are accepted, as [`Diagnosis::finish`] names them.
+/// The causes that the diagnosis is allowed to miss, as [`Diagnosis::finish`] names them.
 const KNOWN_MISSES: [&str; 0] = [];
 /// The commands of [`repeat`] run while this file exists.
-const REPEATING: &str = "/root/repeating";
+const REPEAT_MARKER: &str = "/root/repeating";
 const SETTINGS: &str = "[backup]\nrepository = \"/root/backups/orca\"\n\
                         [[notify]]\nwebhook = \"${secrets.HOOK}\"\nevents = [\"secret_set\"]\n";
 /// The dynamic loader expands `$LIB`.
@@ -33,13 +33,13 @@ fn spawn(cluster: &Cluster, machine: u8, command: &str) {
 /// Runs a script on the second machine every few seconds, so that its symptom stays recent.
 #[track_caller]
 fn repeat(cluster: &Cluster, script: &str) {
-    cluster.write(2, REPEATING, "");
-    spawn(cluster, 2, &format!("sh -c 'while [ -e {REPEATING} ]; do {script}; sleep 2; done'"));
+    cluster.write(2, REPEAT_MARKER, "");
+    spawn(cluster, 2, &format!("sh -c 'while [ -e {REPEAT_MARKER} ]; do {script}; sleep 2; done'"));
 }
 
 /// A command that runs the test application in a service's container on the second machine.
 #[track_caller]
-fn app_in(cluster: &Cluster, service: &str, options: &str) -> String {
+fn app_command(cluster: &Cluster, service: &str, options: &str) -> String {
     let id = shell(cluster, 2, &format!("docker ps --quiet --filter label=orca.service={service}"));
     format!("docker exec {options} {} /orca-test-app", id.trim())
 }
@@ -50,8 +50,12 @@ fn deploy_file(cluster: &Cluster, path: &str, content: &str) {
     cluster.orca(1, &["deploy", "-y", "-f", path]).succeeded();
 }
 
-fn pinned(name: &str, machine: u8, more: &str) -> String {
-    container(name, "1", &format!("placement = {{ node = \"n{machine}\" }}\n{more}"))
+fn set_secret(cluster: &Cluster, name: &str, value: &str) {
+    cluster.orca_from_here(&["secrets", "set", name, "--settings"], value).succeeded();
+}
+
+fn pinned(name: &str, machine: u8, extra_toml: &str) -> String {
+    container(name, "1", &format!("placement = {{ node = \"n{machine}\" }}\n{extra_toml}"))
 }
 
 #[test]
@@ -84,7 +88,7 @@ fn every_symptom_is_reported_with_its_cause_and_clears_after_the_repair() {
         diagnosis.healthy(&cluster, &format!("after {state}"), &SERVERS);
     }
 
-    independent_faults(&cluster, &mut diagnosis);
+    test_independent_faults(&cluster, &mut diagnosis);
 
     // This is last, because `why` shows the restart for ten minutes.
     cluster.machine(AGENT).kill(Part::Machine).unwrap();
@@ -95,16 +99,14 @@ fn every_symptom_is_reported_with_its_cause_and_clears_after_the_repair() {
 }
 
 /// These faults do not cause each other, so they share the time to be detected and to clear.
-fn independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
-    let set_secret =
-        |name: &str, value: &str| cluster.orca_from_here(&["secrets", "set", name, "--settings"], value).succeeded();
+fn test_independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
     let hook = Collector::at(SocketAddr::from((cluster.bed().host(), 0)));
-    set_secret("HOOK", &format!("http://{}/hook", hook.address));
+    set_secret(cluster, "HOOK", &format!("http://{}/hook", hook.address));
     deploy_file(cluster, "/root/settings/cluster.toml", SETTINGS);
-    set_secret("EVENT", "first");
+    set_secret(cluster, "EVENT", "first");
     wait_until("the first notification", WAIT_TIMEOUT, || !hook.requests().is_empty());
     hook.refuse(503);
-    set_secret("EVENT", "refused");
+    set_secret(cluster, "EVENT", "refused");
 
     // A file is in the place of the repository's parent directory.
     for machine in 1..=AGENT {
@@ -116,11 +118,12 @@ fn independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
     cluster.machine(AGENT).kill(Part::Orca).unwrap();
     spawn(cluster, AGENT, AGENT_WITH_SKEW);
 
-    shell(cluster, 2, &format!("{} spin", app_in(cluster, "it/busy", "--detach")));
+    shell(cluster, 2, &format!("{} spin", app_command(cluster, "it/busy", "--detach")));
     // A second process in the container exceeds the limit, and the main process survives.
-    let (child, client) = (app_in(cluster, "it/large", "--detach --env PORT=9000"), app_in(cluster, "it/large", ""));
+    let child = app_command(cluster, "it/large", "--detach --env PORT=9000");
+    let client = app_command(cluster, "it/large", "");
     repeat(cluster, &format!("{child}; sleep 1; {client} fetch 127.0.0.1:9000 /eat?512"));
-    repeat(cluster, &format!("{} fetch private.it:8080 /version", app_in(cluster, "other/client", "")));
+    repeat(cluster, &format!("{} fetch private.it:8080 /version", app_command(cluster, "other/client", "")));
     let load = Load::start(cluster.target(2, "popular"), Rates { keep_alive: 5, close: 5, ..Rates::plain() });
 
     let causes = [
@@ -136,7 +139,7 @@ fn independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
 
     hook.refuse(0);
     load.stop();
-    shell(cluster, 2, &format!("rm {REPEATING}"));
+    shell(cluster, 2, &format!("rm {REPEAT_MARKER}"));
     cluster.machine(AGENT).kill(Part::Orca).unwrap();
     cluster.machine(AGENT).restart().unwrap();
     for service in ["it/busy", "it/large"] {

@@ -45,16 +45,19 @@ impl Publisher {
     }
 
     fn publish(&self, name: &str, write_binary: impl FnOnce(&Path)) -> Release {
-        let (directory, target) = (self.directory.path().join(name), own_target());
+        let directory = self.directory.path().join(name);
+        let target = own_target();
         let content = format!("orca-{VERSION}-{target}");
-        let (binary, file) = (directory.join(&content).join("orca"), format!("{content}.tar.gz"));
+        let binary = directory.join(&content).join("orca");
+        let file = format!("{content}.tar.gz");
         fs::create_dir_all(directory.join(&content)).unwrap();
         write_binary(&binary);
         run(Command::new("tar").current_dir(&directory).args(["-I", "gzip -1", "-cf", &file, &content]));
-        let list = format!("orca-releases 1\n{VERSION} {target} {} {file}\n", sha256(&directory.join(&file)));
-        let signature = minisign::sign(Some(&self.keys.pk), &self.keys.sk, Cursor::new(&list), None, None).unwrap();
+
+        let index = format!("orca-releases 1\n{VERSION} {target} {} {file}\n", sha256(&directory.join(&file)));
+        let signature = minisign::sign(Some(&self.keys.pk), &self.keys.sk, Cursor::new(&index), None, None).unwrap();
         fs::write(directory.join("releases.txt.minisig"), signature.into_string()).unwrap();
-        fs::write(directory.join("releases.txt"), list).unwrap();
+        fs::write(directory.join("releases.txt"), index).unwrap();
         Release { path: directory.display().to_string(), binary: sha256(&binary) }
     }
 
@@ -75,17 +78,17 @@ fn sha256(file: &Path) -> String {
 }
 
 #[track_caller]
-fn sh(cluster: &Cluster, machine: u8, script: &str) -> String {
+fn shell(cluster: &Cluster, machine: u8, script: &str) -> String {
     cluster.run(machine, &["sh", "-ec", script]).succeeded().stdout
 }
 
 fn leader(cluster: &Cluster) -> u8 {
-    let find = || {
-        let listed = cluster.json_from_here(&["nodes"]);
-        let node = listed["nodes"].as_array()?.iter().find(|node| node["leads"] == true)?;
+    let (leader, _) = wait_for("a leader", WAIT_TIMEOUT, || {
+        let listing = cluster.json_from_here(&["nodes"]);
+        let node = listing["nodes"].as_array()?.iter().find(|node| node["leads"] == true)?;
         node["name"].as_str()?[1..].parse::<u8>().ok()
-    };
-    wait_for("a leader", WAIT_TIMEOUT, find).0
+    });
+    leader
 }
 
 /// Every machine runs this binary, has it installed, and has no files of an update left.
@@ -94,14 +97,28 @@ fn assert_installed(cluster: &Cluster, binary: &str) {
     let script = "sha256sum /usr/local/bin/orca /proc/$(systemctl show --value --property=MainPID orca)/exe; \
                   test ! -e /usr/local/bin/orca.previous; test ! -e /etc/systemd/system/orca-update.service";
     for machine in MACHINES {
-        let sums = sh(cluster, machine, script);
+        let sums = shell(cluster, machine, script);
         assert_eq!(sums.matches(binary).count(), 2, "machine {machine}: {sums}");
     }
 }
 
-fn nodes_with_step(ran: &Ran, step: &str) -> Vec<String> {
-    let lines = ran.json_lines();
+fn nodes_with_step(output: &Ran, step: &str) -> Vec<String> {
+    let lines = output.json_lines();
     lines.iter().filter(|line| line["step"] == step).map(|line| line["node"].as_str().unwrap().to_owned()).collect()
+}
+
+/// Whether the update record of a machine shows that the new binary has taken over.
+fn runs_new_binary(cluster: &Cluster, machine: u8) -> bool {
+    cluster.run(machine, &["grep", "-qE", "trial|confirmed", RECORD]).code == 0
+}
+
+/// Starts `orca update` on the host. `snapshot` is the file name for the snapshot that it saves first.
+fn start_update(cluster: &Cluster, publisher: &Publisher, token: &str, release: &Release, snapshot: &str) -> Running {
+    let mut command = Command::new(orca_binary());
+    command.env("ORCA_CONTEXT", publisher.path("contexts.toml"));
+    command.env("ORCA_ADDRESS", cluster.machine(1).control()).env("ORCA_TOKEN", token.trim());
+    command.args(["update", "-y", "--json", "--from", &release.path, "--snapshot"]).arg(publisher.path(snapshot));
+    Running::start(command, b"")
 }
 
 #[test]
@@ -109,59 +126,59 @@ fn an_update_and_its_rollback_fail_no_request() {
     requires_machines!();
     let cluster = Cluster::machines(4, Init::Systemd);
     for machine in MACHINES {
-        sh(&cluster, machine, MAKE_REPLACEABLE);
+        shell(&cluster, machine, MAKE_REPLACEABLE);
     }
     for machine in [1, 2, 3] {
         cluster.install(machine, &[]);
     }
+
     let join = cluster.orca(1, &["token", "create", "--join", "--json"]).succeeded().json();
-    let (address, join) = (cluster.machine(1).control(), join["token"].as_str().unwrap());
-    cluster.orca(4, &["install-service", "--agent", "--leader", &address, "--token", join]).succeeded();
-    sh(&cluster, 4, "systemctl start orca-agent");
+    let address = cluster.machine(1).control();
+    let join_token = join["token"].as_str().unwrap();
+    cluster.orca(4, &["install-service", "--agent", "--leader", &address, "--token", join_token]).succeeded();
+    shell(&cluster, 4, "systemctl start orca-agent");
     wait_until("the agent", WAIT_TIMEOUT, || cluster.json_from_here(&["nodes"])["nodes"][3]["condition"] == "alive");
     cluster.wait_for_voters(1, 3);
     cluster.deploy(1, &container("web", "1", "replicas = 4")).succeeded();
+
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let publisher = Publisher { directory, keys: KeyPair::generate_unencrypted_keypair().unwrap() };
-    let (good, bad) = (publisher.repackage("GOOD"), publisher.repackage("BAD"));
+    let good = publisher.repackage("GOOD");
+    let bad = publisher.repackage("BAD");
     let crashing = publisher.publish("crashing", |binary| {
         fs::write(binary, format!("#!/bin/sh\n[ \"$1\" = --version ] && echo orca {VERSION}\n")).unwrap();
     });
+
     let token = cluster.orca(1, &["--quiet", "token", "create", "laptop", "--role", "admin"]).succeeded().stdout;
-    let start = |release: &Release, snapshot: &str| {
-        let mut command = Command::new(orca_binary());
-        command.env("ORCA_CONTEXT", publisher.path("contexts.toml"));
-        command.env("ORCA_ADDRESS", cluster.machine(1).control()).env("ORCA_TOKEN", token.trim());
-        command.args(["update", "-y", "--json", "--from", &release.path, "--snapshot"]).arg(publisher.path(snapshot));
-        Running::start(command, b"")
-    };
+    let start = |release: &Release, snapshot: &str| start_update(&cluster, &publisher, &token, release, snapshot);
 
     // The nodes do not trust the publisher yet.
     start(&crashing, "untrusted").end().exited(1).says(&["not signed by a key that this node trusts"]);
     for machine in MACHINES {
         cluster.write(machine, "/etc/orca/release.pub", publisher.keys.pk.to_base64());
     }
-    let rates = || Rates { keep_alive: 5, close: 5, ..Rates::plain() };
-    let loads = MACHINES.map(|machine| Load::start(cluster.target(machine, "web"), rates()));
+    let loads = MACHINES.map(|machine| {
+        Load::start(cluster.target(machine, "web"), Rates { keep_alive: 5, close: 5, ..Rates::plain() })
+    });
 
     // A good release, with a second command and a leader change during the update.
     let running = start(&good, "before");
     wait_until("the first node", WAIT_TIMEOUT * 4, || running.stdout().contains("staged"));
     start(&good, "concurrent").end().says(&["another `orca update` is in progress"]);
     wait_until("the new binary on a server", WAIT_TIMEOUT * 5, || {
-        let has_it = |machine| cluster.run(machine, &["grep", "-qE", "trial|confirmed", RECORD]).code == 0;
-        [1, 2, 3].into_iter().any(has_it)
+        [1, 2, 3].into_iter().any(|machine| runs_new_binary(&cluster, machine))
     });
     let first_leader = leader(&cluster);
-    sh(&cluster, first_leader, "systemctl reload orca");
+    shell(&cluster, first_leader, "systemctl reload orca");
     assert_ne!(leader(&cluster), first_leader);
+
     let updated = running.end().succeeded();
     let order = nodes_with_step(&updated, "healthy");
     assert_eq!((order.len(), &order[0]), (4, &cluster.machine(4).name()), "{updated}");
     assert!(publisher.path("before").is_file());
     assert_installed(&cluster, &good.binary);
 
-    // A binary that exits at its start.
+    // A binary that exits immediately.
     let failed = start(&crashing, "before-crashing").end();
     assert!(failed.code != 0 && failed.stderr.contains("the new binary failed to take over"), "{failed}");
     assert_installed(&cluster, &good.binary);
@@ -169,7 +186,7 @@ fn an_update_and_its_rollback_fail_no_request() {
     // A release that fails on the servers, after the agent was updated.
     for machine in [1, 2, 3] {
         cluster.write(machine, "/etc/systemd/system/orca.service.d/reject.conf", REJECT_BAD);
-        sh(&cluster, machine, "systemctl daemon-reload");
+        shell(&cluster, machine, "systemctl daemon-reload");
     }
     let failed = start(&bad, "before-bad").end();
     assert!(failed.code != 0 && failed.stderr.contains("all nodes run their previous binary"), "{failed}");
@@ -181,10 +198,11 @@ fn an_update_and_its_rollback_fail_no_request() {
         let tally = load.stop();
         assert_eq!(tally.failed(), 0, "{tally}");
     }
+
     let completed = format!("update to Orca {VERSION} completed");
     cluster.orca(1, &["events", "--json"]).succeeded().prints(&[&completed, "update of Orca failed"]);
     let mut diagnosis = Diagnosis::default();
     diagnosis.healthy(&cluster, "after the rollback", &[1, 2, 3]);
     diagnosis.finish(&[]);
-    sh(&cluster, 4, "test -d /var/lib/orca-update; orca uninstall; test ! -e /var/lib/orca-update");
+    shell(&cluster, 4, "test -d /var/lib/orca-update; orca uninstall; test ! -e /var/lib/orca-update");
 }

@@ -22,22 +22,22 @@ fn start(cluster: &Cluster, machine: u8) {
     cluster.machine(machine).serve().unwrap();
 }
 
-fn write(cluster: &Cluster, name: &str) {
+fn write_secret(cluster: &Cluster, name: &str) {
     wait_until("an acknowledged change", WAIT_TIMEOUT, || {
         cluster.orca_from_here(&["secrets", "set", name, "--timeout", "2s"], "value").code == 0
     });
 }
 
 fn leader(cluster: &Cluster) -> u8 {
-    let find = || -> Option<u8> {
+    let (leader, _) = wait_for("a leader", WAIT_TIMEOUT, || -> Option<u8> {
         let nodes = cluster.json_from_here(&["nodes"]);
         let leader: &Value = nodes["nodes"].as_array()?.iter().find(|node| node["leads"] == true)?;
         leader["name"].as_str()?[1..].parse().ok()
-    };
-    wait_for("a leader", WAIT_TIMEOUT, find).0
+    });
+    leader
 }
 
-/// Waits until the machine has set this many stores aside, and three voters replicate.
+/// Waits until the machine has renamed this many unusable stores, and three voters replicate.
 fn wait_for_repair(cluster: &Cluster, machine: u8, old_stores: usize) {
     wait_until("the store to be set aside", WAIT_TIMEOUT, || {
         shell(cluster, machine, "ls /var/lib/orca/raft").matches("raft.redb.old-").count() == old_stores
@@ -58,7 +58,8 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
     cluster.wait_for_voters(1, 3);
     cluster.deploy(1, &container("web", "1", "replicas = 3")).succeeded();
     let survivor = leader(&cluster);
-    let (faulty, other) = (survivor % 3 + 1, (survivor + 1) % 3 + 1);
+    let faulty = survivor % 3 + 1;
+    let other = (survivor + 1) % 3 + 1;
     cluster.orca(faulty, &["recover", "-y"]).exited(6).says(&["has a quorum"]);
     let recorder = Recorder::start(&cluster, &[1, 2, 3]);
     let mut diagnosis = Diagnosis::default();
@@ -69,9 +70,10 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
     // Without the third voter, the write proves that the leader has an acknowledgement from `faulty`.
     wait_for_repair(&cluster, faulty, 0);
     stop(&cluster, other);
-    write(&cluster, "FIRST");
+    write_secret(&cluster, "FIRST");
     start(&cluster, other);
     wait_for_repair(&cluster, other, 0);
+
     // `faulty` may be the leader by now. The others then detect the older copy only with its shared log position.
     for machine in [survivor, other] {
         shell(&cluster, machine, "touch /root/written");
@@ -79,23 +81,24 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
             !shell(&cluster, machine, "find /var/lib/orca/raft -name floors -newer /root/written").is_empty()
         });
     }
+
     let faults = [
         ("rm -r /var/lib/orca/raft && cp -a /root/older /var/lib/orca/raft", 1),
         ("echo corrupt > /var/lib/orca/raft/raft.redb", 2),
         ("rm -r /var/lib/orca/raft", 0),
     ];
-    for (done, (fault, old_stores)) in faults.into_iter().enumerate() {
+    for (earlier_faults, (fault, old_stores)) in faults.into_iter().enumerate() {
         stop(&cluster, faulty);
         shell(&cluster, faulty, fault);
         start(&cluster, faulty);
         wait_until("the rejoin event", WAIT_TIMEOUT, || {
-            cluster.orca_from_here(&EVENTS, "").stdout.matches("rejoins as a learner").count() > done
+            cluster.orca_from_here(&EVENTS, "").stdout.matches("rejoins as a learner").count() > earlier_faults
         });
         wait_for_repair(&cluster, faulty, old_stores);
         diagnosis.healthy(&cluster, &format!("after `{fault}`"), &[1, 2, 3]);
     }
 
-    write(&cluster, "SECOND");
+    write_secret(&cluster, "SECOND");
     let running = containers(&cluster);
     // The leader has every acknowledged change.
     let survivor = leader(&cluster);
@@ -105,11 +108,12 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
     }
     wait_until("the prompt", WAIT_TIMEOUT, || cluster.orca(survivor, &["recover"]).stderr.contains("pass -y"));
     diagnosis.broken(&cluster, "lost majority", &[survivor], &[Cause::no_quorum().affecting("web")]);
+
     cluster
         .orca(survivor, &["recover", "-y", "--json"])
         .succeeded()
         .prints(&[r#""type":"recovered""#, r#""dropped":["n"#]);
-    write(&cluster, "THIRD");
+    write_secret(&cluster, "THIRD");
     cluster.orca_from_here(&EVENTS, "").succeeded().prints(&["recovered the cluster from the store"]);
     let absent = Cause::new("node-unreachable", &format!("n{}|n{}", dropped[0], dropped[1]));
     diagnosis.broken(&cluster, "recovered without two servers", &[survivor], &[absent]);
@@ -120,12 +124,13 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
     wait_for_repair(&cluster, dropped[0], 1);
     wait_for_repair(&cluster, dropped[1], 1);
     diagnosis.healthy(&cluster, "after the recovery", &[1, 2, 3]);
+
     stop(&cluster, survivor);
-    write(&cluster, "FOURTH");
+    write_secret(&cluster, "FOURTH");
     let secrets = cluster.json_from_here(&["secrets", "list"]).to_string();
     assert!(["FIRST", "SECOND", "THIRD", "FOURTH"].iter().all(|name| secrets.contains(name)), "{secrets}");
-    let place = usize::from(survivor - 1);
-    assert!(containers(&cluster)[place].contains(running[place].trim()), "the survivor's replica kept running");
+    let index = usize::from(survivor - 1);
+    assert!(containers(&cluster)[index].contains(running[index].trim()), "the survivor's replica kept running");
     recorder.finish();
     diagnosis.finish(&[]);
 }
