@@ -71,12 +71,12 @@ rate_limit = {{ connections_per_second = 5 }}
 }
 
 struct Shop {
-    // Declared first: they listen on an address of the machines' network.
+    // The CA and the DNS server are dropped first, because they listen on an address of the machines' network.
     pebble: Pebble,
     dns: Knot,
     machines: Cluster,
-    trust: Arc<ClientConfig>,
-    begun: Instant,
+    tls_config: Arc<ClientConfig>,
+    start_time: Instant,
 }
 
 #[test]
@@ -89,44 +89,43 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
     shop.check_client_address(&balancer);
     shop.check_maintenance(&balancer);
 
-    let (nodes, trust) = (shop.addresses(), shop.trust.clone());
-    let write: Arc<Request> = Arc::new(move |node, order| https(&trust, node, SHOP, &format!("POST /orders/{order}")));
-    let (front, front_port) = (balancer.address, balancer.http_port);
+    let nodes = shop.addresses();
+    let tls_config = shop.tls_config.clone();
+    let write: Arc<Request> =
+        Arc::new(move |node, order| https(&tls_config, node, SHOP, &format!("POST /orders/{order}")));
+    let balancer_address = balancer.address;
+    let balancer_port = balancer.http_port;
     let read: Arc<Request> = Arc::new(move |node, _| {
-        http(front, front_port, "status.example.test", "GET /version")?;
+        http(balancer_address, balancer_port, "status.example.test", "GET /version")?;
         http(node, 80, "status.example.test", "GET /version")
     });
-    let (writers, readers) = (Clients::start(&nodes, &write), Clients::start(&nodes, &read));
-    let check = |step: &str| {
-        readers.check(step);
-        let written = writers.check(step);
-        shop.log(&format!("{step}: {} rows, slowest write {:.1?}", written.acknowledged.len(), written.slowest));
-        written
-    };
-    check("the start");
+    let writers = Clients::start(&nodes, &write);
+    let readers = Clients::start(&nodes, &read);
+    check_clients(&shop, &readers, &writers, "the start");
 
     shop.deploy(2);
-    check("a deploy with a migration");
+    check_clients(&shop, &readers, &writers, "a deploy with a migration");
     wait_until("writes by all three new replicas", WAIT_TIMEOUT, || {
         writers.check("the deploy").bodies.iter().filter(|body| body.starts_with("2 ")).count() == 3
     });
 
-    let before_backup = check("the rollout").acknowledged;
+    let before_backup = check_clients(&shop, &readers, &writers, "the rollout").acknowledged;
     shop.orca(&["backup", "create"]).succeeded();
-    let under_load = shop.only_snapshot();
-    check("a backup");
+    let snapshot_under_load = shop.only_snapshot();
+    check_clients(&shop, &readers, &writers, "a backup");
 
     shop.orca(&["-y", "restart", "shop/db"]).succeeded();
-    check("the replacement of the database");
+    check_clients(&shop, &readers, &writers, "the replacement of the database");
 
-    let (replicas, connections) = (shop.replicas(), shop.pooled_connections());
+    let replicas = shop.replicas();
+    let connections = shop.pooled_connections();
     for operation in ["reload", "restart"] {
         for node in NODES {
             let before = shop.main_process(node);
             shop.machines.run(node, &["systemctl", operation, "orca"]).succeeded();
             assert_ne!(shop.main_process(node), before, "{operation} starts a new process");
             shop.machines.wait_for_voters(node, NODES.len());
-            check(&format!("a {operation} of n{node}"));
+            check_clients(&shop, &readers, &writers, &format!("a {operation} of n{node}"));
         }
     }
     assert_eq!(shop.replicas(), replicas, "a planned restart replaces no replica");
@@ -139,10 +138,11 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
     assert_eq!(shop.rows_of_restored_dump(), stored);
 
     shop.orca(&["backup", "create", "shop/db"]).succeeded();
-    shop.restore(&["--snapshot", &under_load]);
+    shop.restore(&["--snapshot", &snapshot_under_load]);
     let restored = shop.rows();
     assert!(restored.is_superset(&before_backup), "the backup has every row that was acknowledged before it");
     assert!(restored.len() < stored.len(), "the later rows are not in it");
+
     shop.restore(&[]);
     assert_eq!(shop.rows(), stored);
     for (order, node) in (1_000_000..).zip(nodes) {
@@ -158,16 +158,25 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
     shop.check_canary_survives_node_loss();
 }
 
+/// Asserts that no request has failed up to this step, and returns the results of the writers.
+fn check_clients(shop: &Shop, readers: &Clients, writers: &Clients, step: &str) -> clients::Results {
+    readers.check(step);
+    let written = writers.check(step);
+    shop.log(&format!("{step}: {} rows, slowest write {:.1?}", written.acknowledged.len(), written.slowest));
+    written
+}
+
 impl Shop {
     /// Follows "Several servers" in the README.
     fn install() -> Shop {
-        let begun = Instant::now();
+        let start_time = Instant::now();
         let machines = Cluster::machines(3, Init::Systemd);
         machines.load_images(&["orca-test/postgres:15", "orca-test/orders:1"]);
         let setup = pebble::Setup { address: machines.machine(2).address(), http: 80, tls: 443, bad_nonces: 0 };
         let mut pebble = Pebble::start_at(machines.bed().host(), setup);
         let dns = Knot::start_at(machines.bed().host(), "example.test", machines.machine(2).address());
         pebble.use_dns(dns.address());
+
         for node in NODES {
             machines.run(node, &["ufw", "--force", "enable"]).succeeded();
             machines.write(node, "/etc/pebble.pem", std::fs::read(pebble.root()).unwrap());
@@ -175,7 +184,8 @@ impl Shop {
             machines.write(node, "/etc/systemd/system/orca.service.d/pebble.conf", environment);
             machines.install(node, &["--open-firewall"]);
         }
-        let shop = Shop { trust: trusting(&pebble.issuing_root()), pebble, dns, machines, begun };
+
+        let shop = Shop { tls_config: trusting(&pebble.issuing_root()), pebble, dns, machines, start_time };
         shop.machines.wait_for_voters(3, NODES.len());
         shop.log("installed");
         shop
@@ -191,23 +201,24 @@ impl Shop {
         );
         self.machines.write(1, &format!("{PROJECT}/cluster.toml"), settings);
         self.machines.write(1, &format!("{PROJECT}/probe.wasm"), include_bytes!("../fixtures/probe.wasm"));
-        let mut set = self.machines.machine(1).command("orca").unwrap();
-        set.args(["secrets", "set", "DB_PASSWORD", "--project", "shop"]);
-        Running::start(set, b"acceptance-password").end().succeeded();
-        let mut set = self.machines.machine(1).command("orca").unwrap();
-        set.args(["secrets", "set", "TSIG_KEY", "--settings"]);
-        Running::start(set, knot::KEY.as_bytes()).end().succeeded();
+        let mut set_secret = self.machines.machine(1).command("orca").unwrap();
+        set_secret.args(["secrets", "set", "DB_PASSWORD", "--project", "shop"]);
+        Running::start(set_secret, b"acceptance-password").end().succeeded();
+        let mut set_secret = self.machines.machine(1).command("orca").unwrap();
+        set_secret.args(["secrets", "set", "TSIG_KEY", "--settings"]);
+        Running::start(set_secret, knot::KEY.as_bytes()).end().succeeded();
         self.deploy(1);
         self.machines.wait_for_paths("vxlan", "");
 
         for node in self.addresses() {
             wait_until("a trusted certificate", WAIT_TIMEOUT, || {
-                https(&self.trust, node, SHOP, "GET /healthz").is_ok()
+                https(&self.tls_config, node, SHOP, "GET /healthz").is_ok()
             });
             wait_until("a trusted wildcard certificate", WAIT_TIMEOUT, || {
-                https(&self.trust, node, "ann.tenants.example.test", "GET /healthz").is_ok()
+                https(&self.tls_config, node, "ann.tenants.example.test", "GET /healthz").is_ok()
             });
         }
+
         self.orca(&["status"]).succeeded().prints(&[&format!("https://{SHOP}")]);
         let nodes: BTreeSet<String> =
             self.replicas_of("web").iter().map(|replica| replica["node"].to_string()).collect();
@@ -303,6 +314,6 @@ impl Shop {
     }
 
     fn log(&self, step: &str) {
-        eprintln!("{:>6.1?} {step}", self.begun.elapsed());
+        eprintln!("{:>6.1?} {step}", self.start_time.elapsed());
     }
 }

@@ -22,11 +22,11 @@ struct ModelServer {
 
 impl ModelServer {
     fn start() -> ModelServer {
-        let variable = |name: &str| std::env::var_os(name).expect("run this test with `cargo xtask long ai`");
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let mut command = Command::new(variable("ORCA_TEST_LLAMA_SERVER"));
-        command.arg("--model").arg(variable("ORCA_TEST_LLAMA_MODEL"));
+        let mut command = Command::new(required_variable("ORCA_TEST_LLAMA_SERVER"));
+        command.arg("--model").arg(required_variable("ORCA_TEST_LLAMA_MODEL"));
         command.args(["--host", "127.0.0.1", "--port", &address.port().to_string(), "--api-key", KEY]);
+
         // Short responses keep a slow machine within Orca's deadlines.
         command.args(["-t", "1", "-c", "8192", "-np", "1", "-n", "24"]);
         let server = ModelServer { process: command.stdin(Stdio::null()).spawn().unwrap(), address };
@@ -35,6 +35,10 @@ impl ModelServer {
         });
         server
     }
+}
+
+fn required_variable(name: &str) -> std::ffi::OsString {
+    std::env::var_os(name).expect("run this test with `cargo xtask long ai`")
 }
 
 impl Drop for ModelServer {
@@ -46,12 +50,11 @@ impl Drop for ModelServer {
 }
 
 #[test]
-fn a_real_model_answers_a_question_and_explains_a_notification() {
-    let (model, hook, node) = (ModelServer::start(), Collector::start(), Node::start());
-    let set_key = |key: &str| {
-        node.orca_with_input(&["secrets", "set", "AI_KEY", "--settings"], key).succeeded();
-    };
-    set_key("a-wrong-key");
+fn a_real_model_responds_to_a_question_and_explains_a_notification() {
+    let model = ModelServer::start();
+    let hook = Collector::start();
+    let node = Node::start();
+    set_api_key(&node, "a-wrong-key");
     let settings = format!(
         "[ai]\nendpoint = \"http://{}/v1\"\nmodel = \"small\"\nkey = \"${{secrets.AI_KEY}}\"\n\
          [[notify]]\nwebhook = \"http://{}/hook\"\nevents = [\"problem_found\"]\n",
@@ -62,9 +65,9 @@ fn a_real_model_answers_a_question_and_explains_a_notification() {
 
     let refused = node.json(&["ask", "is the cluster healthy?"]);
     assert!(refused["model_failed"].as_str().is_some_and(|error| error.contains("401")), "{refused}");
-    set_key(KEY);
-    let answered = node.json(&["ask", "is the cluster healthy?"]);
-    assert_eq!(answered["prose"]["model"], "small", "{answered}");
+    set_api_key(&node, KEY);
+    let accepted = node.json(&["ask", "is the cluster healthy?"]);
+    assert_eq!(accepted["prose"]["model"], "small", "{accepted}");
 
     let mut agent = node.join("n2", &["--agent"]);
     agent.kill9();
@@ -75,4 +78,8 @@ fn a_real_model_answers_a_question_and_explains_a_notification() {
     });
     let explanation = text.split_once("; AI explanation: ").map(|(_, explanation)| explanation);
     assert!(explanation.is_some_and(|explanation| !explanation.is_empty()), "{text}\n{}", node.log());
+}
+
+fn set_api_key(node: &Node, key: &str) {
+    node.orca_with_input(&["secrets", "set", "AI_KEY", "--settings"], key).succeeded();
 }

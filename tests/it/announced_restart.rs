@@ -11,7 +11,7 @@ use crate::support::{Node, WAIT_TIMEOUT, probe, signal, wait_for, wait_until};
 
 /// The status as the given server's leader sees it; nothing during an election.
 fn status(node: &Node) -> Option<Value> {
-    Some(node.orca(&["status", "--json"])).filter(|ran| ran.code == 0).map(|ran| ran.json())
+    Some(node.orca(&["status", "--json"])).filter(|output| output.code == 0).map(|output| output.json())
 }
 
 fn replicas(node: &Node) -> Vec<(Value, Value)> {
@@ -24,7 +24,7 @@ fn replicas(node: &Node) -> Vec<(Value, Value)> {
         .collect()
 }
 
-fn deaths(node: &Node) -> Vec<Value> {
+fn node_dead_events(node: &Node) -> Vec<Value> {
     let events = node.json_lines(&["events"]);
     assert!(events.iter().any(|event| event["kind"] == "node_admitted"), "{events:?}");
     events.into_iter().filter(|event| event["kind"] == "node_dead").collect()
@@ -33,7 +33,8 @@ fn deaths(node: &Node) -> Vec<Value> {
 #[test]
 fn a_leader_that_restarts_slowly_is_not_declared_dead_and_keeps_its_replica() {
     let first = Node::start();
-    let (second, third) = (first.join("n2", &[]), first.join("n3", &[]));
+    let second = first.join("n2", &[]);
+    let third = first.join("n3", &[]);
     let mut nodes = [first, second, third];
     nodes[0].deploy(&probe("web", "replicas = 3")).succeeded();
     let before = replicas(&nodes[0]);
@@ -44,18 +45,26 @@ fn a_leader_that_restarts_slowly_is_not_declared_dead_and_keeps_its_replica() {
     });
     let other = (leader + 1) % 3;
 
-    let deaths_before = deaths(&nodes[other]);
+    let deaths_before = node_dead_events(&nodes[other]);
     nodes[leader].terminate();
     // The new leader counts from the start of its term at the latest.
-    let now = || status(&nodes[other])?["at"].as_u64();
-    let until = wait_for("a new leader", WAIT_TIMEOUT, now).0 + DEAD_AFTER.as_millis() as u64 + 1_000;
-    wait_until("a silence after which a failed node is dead", WAIT_TIMEOUT, || now() > Some(until));
+    let until = wait_for("a new leader", WAIT_TIMEOUT, || cluster_time_ms(&nodes[other])).0
+        + DEAD_AFTER.as_millis() as u64
+        + 1_000;
+    wait_until("the time after which a failed node is declared dead", WAIT_TIMEOUT, || {
+        cluster_time_ms(&nodes[other]) > Some(until)
+    });
     assert_eq!(nodes[other].json(&["nodes"])["nodes"][leader]["restarting"], true);
     nodes[leader].spawn();
     wait_until("all replicas to be ready", WAIT_TIMEOUT, || nodes[other].status("web")["ready"] == 3);
 
     assert_eq!(replicas(&nodes[other]), before);
-    assert_eq!(deaths(&nodes[other]), deaths_before);
+    assert_eq!(node_dead_events(&nodes[other]), deaths_before);
+}
+
+/// The leader's clock, or `None` during an election.
+fn cluster_time_ms(node: &Node) -> Option<u64> {
+    status(node)?["at"].as_u64()
 }
 
 /// Its last requests may depend on such connections: an application on another node reconnects to its database here.
@@ -70,19 +79,21 @@ fn a_stopping_node_accepts_other_nodes_until_its_last_requests_have_finished() {
         second.get("web", "/").is_ok_and(|response| response.status == 200)
     });
 
-    let send = |mut client: TcpStream| {
-        // The listener may have closed since the connection was accepted.
-        let _ = client.write_all(b"GET /sleep?25000 HTTP/1.1\r\nHost: web.test\r\n\r\n");
-        (client, Instant::now())
-    };
-    let mut requests = vec![send(TcpStream::connect(first.proxy()).unwrap())];
+    let mut requests = vec![send_slow_request(TcpStream::connect(first.proxy()).unwrap())];
     signal(first.pid(), "TERM");
     wait_until("the listener to close", WAIT_TIMEOUT, || {
         let Ok(client) = TcpStream::connect(first.proxy()) else { return true };
         if requests.last().is_some_and(|(_, sent)| sent.elapsed() >= REQUEST_INTERVAL) {
-            requests.push(send(client));
+            requests.push(send_slow_request(client));
         }
         false
     });
     assert_eq!(second.text("web", "/"), "probe\n");
+}
+
+/// Sends a request that takes 25 seconds, and returns the connection and the time of sending.
+fn send_slow_request(mut client: TcpStream) -> (TcpStream, Instant) {
+    // The listener may have closed since the connection was accepted.
+    let _ = client.write_all(b"GET /sleep?25000 HTTP/1.1\r\nHost: web.test\r\n\r\n");
+    (client, Instant::now())
 }

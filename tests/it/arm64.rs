@@ -16,11 +16,11 @@ use support::{Node, Running, Setup, WAIT_TIMEOUT, module, wait_until};
 
 const GREETING: &str = "Hello from Orca";
 
-fn release() -> String {
+fn release_directory() -> String {
     std::env::var("ORCA_TEST_RELEASE").expect("run this test with `cargo xtask long arm64`")
 }
 
-fn hello() -> PathBuf {
+fn hello_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/hello")
 }
 
@@ -30,7 +30,11 @@ fn install(prefix: &Path) -> PathBuf {
     fs::write(&uname, "#!/bin/sh\ncase $1 in -m) echo aarch64 ;; -s) echo Linux ;; esac\n").unwrap();
     fs::set_permissions(&uname, fs::Permissions::from_mode(0o755)).unwrap();
     let mut command = Command::new("sh");
-    command.arg(format!("{}/install.sh", release())).args(["--from", &format!("file://{}", release()), "--prefix"]);
+    command.arg(format!("{}/install.sh", release_directory())).args([
+        "--from",
+        &format!("file://{}", release_directory()),
+        "--prefix",
+    ]);
     command.arg(prefix).env("PATH", format!("{}:{}", prefix.display(), std::env::var("PATH").unwrap()));
     Running::start(command, b"").end().succeeded();
     prefix.join("bin/orca")
@@ -47,10 +51,13 @@ fn setup(name: &str, binary: Option<&Path>) -> Setup {
 }
 
 /// A field of each node in `orca nodes`, by node name.
-fn by_node(node: &Node, pointer: &str) -> Value {
+fn field_by_node(node: &Node, pointer: &str) -> Value {
     let nodes = node.json(&["nodes"]);
-    let field = |node: &Value| (node["name"].as_str().unwrap().to_owned(), json!(node.pointer(pointer)));
-    Value::Object(nodes["nodes"].as_array().unwrap().iter().map(field).collect())
+    Value::Object(nodes["nodes"].as_array().unwrap().iter().map(|node| name_and_field(pointer, node)).collect())
+}
+
+fn name_and_field(pointer: &str, node: &Value) -> (String, Value) {
+    (node["name"].as_str().unwrap().to_owned(), json!(node.pointer(pointer)))
 }
 
 #[track_caller]
@@ -60,30 +67,34 @@ fn wait_for_greeting(node: &Node, service: &str, greeting: &str) {
     });
 }
 
-fn serves_the_hello_example(binary: &Path) {
+fn check_hello_example(binary: &Path) {
     let node = Node::with(setup("arm", Some(binary)));
-    node.orca(&["deploy", "-y", "-f", hello().join("service.toml").to_str().unwrap()]).succeeded();
+    node.orca(&["deploy", "-y", "-f", hello_directory().join("service.toml").to_str().unwrap()]).succeeded();
     wait_for_greeting(&node, "web", GREETING);
-    assert_eq!(by_node(&node, "/facts/architecture"), json!({"arm": "arm64"}));
+    assert_eq!(field_by_node(&node, "/facts/architecture"), json!({"arm": "arm64"}));
 
-    let update = node.json(&["update", "--check", "--from", &release(), "--key", &format!("{}/orca.pub", release())]);
+    let update = node.json(&[
+        "update",
+        "--check",
+        "--from",
+        &release_directory(),
+        "--key",
+        &format!("{}/orca.pub", release_directory()),
+    ]);
     assert_eq!(update["newest"]["target"], "aarch64-linux", "{update}");
 }
 
-fn joins_an_x86_64_cluster(binary: &Path) {
+fn check_join_of_x86_64_cluster(binary: &Path) {
     let x86 = Node::with(setup("x86", None));
     let arm = x86.join_with(setup("arm", Some(binary)), &[]);
     wait_until("the architecture of both nodes", WAIT_TIMEOUT, || {
-        by_node(&x86, "/facts/architecture") == json!({"arm": "arm64", "x86": "amd64"})
+        field_by_node(&x86, "/facts/architecture") == json!({"arm": "arm64", "x86": "amd64"})
     });
 
     let architectures = ["amd64", "arm64"];
-    let service = |name: &str| {
-        let keys = format!("env = {{ GREETING = \"{name}\" }}\nplacement = {{ labels = {{ arch = \"{name}\" }} }}");
-        module(name, &hello().join("hello.wasm"), &keys)
-    };
-    arm.deploy(&architectures.map(service).concat()).succeeded();
-    assert_eq!(by_node(&arm, "/replicas"), json!({"arm": 1, "x86": 1}));
+    arm.deploy(&architectures.map(module_for_architecture).concat()).succeeded();
+    assert_eq!(field_by_node(&arm, "/replicas"), json!({"arm": 1, "x86": 1}));
+
     // Each proxy reaches one of the two services through the mesh.
     for node in [&x86, &arm] {
         for name in architectures {
@@ -92,11 +103,17 @@ fn joins_an_x86_64_cluster(binary: &Path) {
     }
 }
 
+/// A service that is named after an architecture, and runs only on it.
+fn module_for_architecture(name: &str) -> String {
+    let keys = format!("env = {{ GREETING = \"{name}\" }}\nplacement = {{ labels = {{ arch = \"{name}\" }} }}");
+    module(name, &hello_directory().join("hello.wasm"), &keys)
+}
+
 /// One test, because emulated nodes are too slow to run next to each other.
 #[test]
 fn an_arm64_release_installs_serves_a_module_and_joins_an_x86_64_cluster() {
     let prefix = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let binary = install(prefix.path());
-    serves_the_hello_example(&binary);
-    joins_an_x86_64_cluster(&binary);
+    check_hello_example(&binary);
+    check_join_of_x86_64_cluster(&binary);
 }

@@ -17,19 +17,20 @@ use crate::support::{
 
 const VOLUME: &str = "[[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
 
-struct World {
+/// A node, and the local repository that it writes its backups to.
+struct BackupFixture {
     node: Node,
     repository: PathBuf,
 }
 
-impl World {
-    fn start(more: &str) -> World {
+impl BackupFixture {
+    fn start(extra: &str) -> BackupFixture {
         let node = Node::start();
         let repository = node.directory().join("backups");
         let settings = node.directory().join("cluster.toml");
-        fs::write(&settings, format!("[backup]\nrepository = \"{}\"\n{more}", repository.display())).unwrap();
+        fs::write(&settings, format!("[backup]\nrepository = \"{}\"\n{extra}", repository.display())).unwrap();
         node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
-        World { node, repository }
+        BackupFixture { node, repository }
     }
 
     fn volume(&self) -> PathBuf {
@@ -45,7 +46,7 @@ impl World {
         Running::start(command, b"").end()
     }
 
-    fn corrupt(&self) {
+    fn corrupt_repository(&self) {
         for directory in fs::read_dir(self.repository.join("data")).unwrap() {
             for pack in fs::read_dir(directory.unwrap().path()).unwrap() {
                 let pack = pack.unwrap().path();
@@ -58,45 +59,50 @@ impl World {
     }
 }
 
-fn same(one: &Path, other: &Path) {
-    let diff = Command::new("diff").args(["--recursive", "--no-dereference"]).arg(one).arg(other).output().unwrap();
+fn assert_same_files(left: &Path, right: &Path) {
+    let diff = Command::new("diff").args(["--recursive", "--no-dereference"]).arg(left).arg(right).output().unwrap();
     assert!(diff.status.success(), "{}", String::from_utf8_lossy(&diff.stdout));
 }
 
 #[test]
-fn a_volume_comes_back_whole_by_orca_and_by_restic_and_never_from_a_damaged_repository() {
+fn orca_and_restic_restore_a_volume_and_a_corrupt_repository_is_never_restored() {
     requires_docker!();
-    let world = World::start("keep = { last = 5 }\n");
-    let node = &world.node;
+    let fixture = BackupFixture::start("keep = { last = 5 }\n");
+    let node = &fixture.node;
     let web = node.name("web");
     let dump = "[service.backup]\nbefore = [\"/orca-test-app\", \"write\", \"/data/dump\"]\n";
+
     node.deploy(&container("web", "1", &format!("{VOLUME}{dump}"))).succeeded();
-    let volume = world.volume();
-    let random: Vec<u8> = (0..20_000_000_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
+    let volume = fixture.volume();
+    let random: Vec<u8> = (0..20_000_000_u32).map(|index| (index.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
     fs::write(volume.join("random"), &random).unwrap();
     let created = node.orca(&["backup", "create", &web]).succeeded();
-    for told in ["orca backup key", "/data"] {
-        assert!(created.stdout.contains(told) || created.stderr.contains(told), "nothing of `{told}`: {created}");
+    for expected in ["orca backup key", "/data"] {
+        assert!(
+            created.stdout.contains(expected) || created.stderr.contains(expected),
+            "the output lacks `{expected}`: {created}"
+        );
     }
-    assert!(volume.join("dump").exists(), "its command ran before");
+    assert!(volume.join("dump").exists(), "the backup command ran before the copy");
 
-    world.restic(&["check", "--read-data"]).succeeded();
+    fixture.restic(&["check", "--read-data"]).succeeded();
     let by_restic = node.directory().join("by-restic");
-    world.restic(&["restore", "latest", "--target", by_restic.to_str().unwrap()]).succeeded();
-    same(&by_restic.join(node.project()).join("data"), &volume);
+    fixture.restic(&["restore", "latest", "--target", by_restic.to_str().unwrap()]).succeeded();
+    assert_same_files(&by_restic.join(node.project()).join("data"), &volume);
 
     fs::write(volume.join("random"), "overwritten by mistake").unwrap();
     fs::write(volume.join("later"), "").unwrap();
     node.orca(&["backup", "restore", &web, "-y"]).succeeded();
-    same(&by_restic.join(node.project()).join("data"), &volume);
+    assert_same_files(&by_restic.join(node.project()).join("data"), &volume);
     node.orca(&["status", &web]).succeeded().prints(&["copied after the service's backup command"]);
 
     let before = node.status("web")["replicas"].clone();
-    world.corrupt();
+    fixture.corrupt_repository();
     fs::write(volume.join("later"), "what is there now").unwrap();
     node.orca(&["backup", "restore", &web, "-y"]).exited(1).says(&["nothing was changed"]);
     assert_eq!(fs::read_to_string(volume.join("later")).unwrap(), "what is there now");
-    assert_eq!(node.status("web")["replicas"][0]["id"], before[0]["id"], "nothing was stopped for it");
+    assert_eq!(node.status("web")["replicas"][0]["id"], before[0]["id"], "the failed restore stopped no replica");
+
     node.orca(&["backup", "drill"]).exited(1);
     node.orca(&["backup", "list"]).succeeded().prints(&["cannot be restored"]);
     node.orca(&["status", &web]).succeeded().prints(&["cannot be restored"]);
@@ -104,28 +110,29 @@ fn a_volume_comes_back_whole_by_orca_and_by_restic_and_never_from_a_damaged_repo
 }
 
 #[test]
-fn what_a_person_should_know_of_a_backup_is_said() {
+fn backup_status_and_failures_are_reported() {
     requires_docker!();
-    let world = World::start("");
-    let node = &world.node;
+    let fixture = BackupFixture::start("");
+    let node = &fixture.node;
     let web = node.name("web");
     node.deploy(&container("web", "1", VOLUME)).succeeded();
     node.orca(&["status", &web]).succeeded().prints(&["never backed up"]);
-    fs::write(world.volume().join("file"), "text").unwrap();
+    fs::write(fixture.volume().join("file"), "text").unwrap();
     back_up_frozen(node, &web);
     node.orca(&["backup", "drill"]).succeeded().prints(&["restorable as of"]);
     let listed = node.json(&["backup", "list"]);
     let volume: &Value = &listed["volumes"][0];
     assert!(!volume["snapshots"].as_array().unwrap().is_empty(), "{listed}");
     assert_eq!(volume["drill"]["why"], Value::Null, "{listed}");
+
     node.orca(&["stop", &web]).succeeded();
     node.orca(&["backup", "create"]).succeeded();
     node.orca(&["backup", "restore", &web, "-y", "--snapshot", "ffffffff"]).exited(5).says(&["no backup ffffffff"]);
     node.orca(&["backup", "restore", &web, "-y", "--snapshot", "latest"]).exited(2).says(&["`latest` is not"]);
 
     // An unmounted disk leaves an empty mount point.
-    fs::rename(&world.repository, node.directory().join("elsewhere")).unwrap();
-    fs::create_dir(&world.repository).unwrap();
+    fs::rename(&fixture.repository, node.directory().join("elsewhere")).unwrap();
+    fs::create_dir(&fixture.repository).unwrap();
     node.orca(&["backup", "create"]).exited(1).prints(&["check that its disk is mounted"]);
     node.orca(&["status"]).succeeded().prints(&["backups are failing for 1 volume"]);
     node.orca(&["why", &web]).succeeded().prints(&["check that its disk is mounted"]);
@@ -133,26 +140,27 @@ fn what_a_person_should_know_of_a_backup_is_said() {
 
 /// On a busy machine, a copy may outlast the pause of the service. It is then reported as a copy of a volume in use.
 fn back_up_frozen(node: &Node, service: &str) {
-    wait_until("a backup of one moment", 2 * WAIT_TIMEOUT, || {
+    wait_until("a point-in-time backup", 2 * WAIT_TIMEOUT, || {
         node.orca(&["backup", "create"]).succeeded();
         node.orca(&["status", service]).succeeded().stdout.contains("copied at a single point in time")
     });
 }
 
 /// Reads, from this directory, the two files that a process in a replica writes in lockstep.
-fn steps(directory: &Path) -> (u64, u64) {
+fn read_counters(directory: &Path) -> (u64, u64) {
     let [first, last] = ["a", "z"].map(|name| fs::read_to_string(directory.join(name)).unwrap().parse().unwrap());
     (first, last)
 }
 
 #[test]
-fn a_backup_of_a_volume_in_use_is_of_one_moment_and_no_request_fails_for_it() {
+fn a_backup_of_a_volume_in_use_is_point_in_time_and_fails_no_request() {
     requires_docker!();
-    let world = World::start("");
-    let node = &world.node;
+    let fixture = BackupFixture::start("");
+    let node = &fixture.node;
     let web = node.name("web");
     node.deploy(&container("web", "1", VOLUME)).succeeded();
-    let volume = world.volume();
+    let volume = fixture.volume();
+
     // A large file between the two, so that reading takes time.
     fs::write(volume.join("large"), vec![7; 20_000_000]).unwrap();
     let _stepping = node.start_orca(&["exec", &web, "--", "/orca-test-app", "step", "/data"]);
@@ -160,40 +168,47 @@ fn a_backup_of_a_volume_in_use_is_of_one_moment_and_no_request_fails_for_it() {
         fs::read_to_string(volume.join("z")).is_ok_and(|text| text.parse::<u64>().is_ok_and(|number| number > 0))
     });
 
-    // No more than can wait in the backlog of a paused process.
+    // The rates are low enough for the requests to fit in the listen backlog of a paused process.
     let load = Load::start(node.target("web"), Rates { keep_alive: 20, close: 20, ..Rates::default() });
     back_up_frozen(node, &web);
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
+
     let restored = node.directory().join("restored");
     let data = format!("/{}/data", node.project());
-    world.restic(&["restore", "latest", "--path", &data, "--target", restored.to_str().unwrap()]).succeeded();
-    let (first, last) = steps(&restored.join(node.project()).join("data"));
-    assert!(first == last || first == last + 1, "of two moments: {first} and {last}");
-    world.restic(&["check", "--read-data"]).succeeded();
+    fixture.restic(&["restore", "latest", "--path", &data, "--target", restored.to_str().unwrap()]).succeeded();
+    let (first, last) = read_counters(&restored.join(node.project()).join("data"));
+    assert!(first == last || first == last + 1, "the files are from different instants: {first} and {last}");
+
+    fixture.restic(&["check", "--read-data"]).succeeded();
     // The process has resumed.
-    wait_until("the next number", WAIT_TIMEOUT, || steps(&volume).0 > first);
+    wait_until("the next number", WAIT_TIMEOUT, || read_counters(&volume).0 > first);
 }
 
 #[test]
 fn a_killed_server_leaves_no_container_paused() {
     requires_docker!();
     let mut node = Node::start();
-    let (web, other) = (node.name("web"), node.name("other"));
+    let web = node.name("web");
+    let other = node.name("other");
     node.deploy(&format!("{}{}", container("web", "1", ""), container("other", "1", ""))).succeeded();
-    let [ours, theirs] = ["web", "other"].map(|service| container_ids(&node, service).pop().unwrap());
-    let is_paused = |id: &str| docker(&["inspect", "--format", "{{.State.Paused}}", id]) == "true";
+    let [paused_by_orca, paused_by_user] = ["web", "other"].map(|service| container_ids(&node, service).pop().unwrap());
     node.kill9();
+
     // The state left by a server that is killed during a volume copy. The other container was paused by a user.
-    docker(&["pause", &ours, &theirs]);
-    let cluster = docker(&["inspect", "--format", "{{index .Config.Labels \"orca.cluster\"}}", &ours]);
-    let noted = Path::new("/run/orca").join(cluster);
-    fs::create_dir_all(&noted).unwrap();
-    fs::write(noted.join("paused"), &ours).unwrap();
+    docker(&["pause", &paused_by_orca, &paused_by_user]);
+    let cluster = docker(&["inspect", "--format", "{{index .Config.Labels \"orca.cluster\"}}", &paused_by_orca]);
+    let runtime_directory = Path::new("/run/orca").join(cluster);
+    fs::create_dir_all(&runtime_directory).unwrap();
+    fs::write(runtime_directory.join("paused"), &paused_by_orca).unwrap();
     node.boot();
-    wait_until("an unpaused container", WAIT_TIMEOUT, || !is_paused(&ours));
-    assert!(is_paused(&theirs), "{other} was not paused by Orca, as {web} was");
-    docker(&["unpause", &theirs]);
+    wait_until("an unpaused container", WAIT_TIMEOUT, || !is_paused(&paused_by_orca));
+    assert!(is_paused(&paused_by_user), "{other} was not paused by Orca, as {web} was");
+    docker(&["unpause", &paused_by_user]);
+}
+
+fn is_paused(id: &str) -> bool {
+    docker(&["inspect", "--format", "{{.State.Paused}}", id]) == "true"
 }
 
 #[test]
@@ -211,6 +226,7 @@ fn the_guard_of_a_killed_server_resumes_the_paused_containers() {
     let socket = host.strip_prefix("unix://").unwrap_or("/var/run/docker.sock");
     let mut guard = Command::new(orca_binary());
     guard.args(["--resume-containers", socket, "c"]).arg(&runtime);
+
     // Its standard input is closed, as after the death of its server.
     Running::start(guard, b"").end().succeeded();
     assert_eq!(docker(&["inspect", "--format", "{{.State.Paused}}", &id]), "false");

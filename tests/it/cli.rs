@@ -1,4 +1,4 @@
-//! The command line and the HTTP API against a real server, as a person and a script see them.
+//! The command line and the HTTP API against a real server, as users and scripts use them.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -33,49 +33,53 @@ fn bad_files_are_refused_with_every_mistake_and_nothing_is_sent() {
     assert_eq!((&error["schema"], &error["type"]), (&1.into(), &"error".into()));
     assert!(error["error"]["problems"].as_array().is_some_and(|problems| problems.len() >= 3), "{error}");
     assert_eq!(node.json(&["status"])["generation"], before);
+
     // The problems are also reported without a server.
     node.terminate();
-    let alone = node.deploy(bad).exited(2);
-    assert_eq!(alone.stderr.lines().count(), refused.stderr.lines().count());
+    let offline = node.deploy(bad).exited(2);
+    assert_eq!(offline.stderr.lines().count(), refused.stderr.lines().count());
 }
 
 #[test]
 fn settings_are_planned_and_deployed_with_the_services_beside_them() {
     let node = Node::start();
-    let both = node.directory().join("both");
-    std::fs::create_dir(&both).unwrap();
-    let service = |more: &str| {
-        let text = format!("project = \"{}\"\n{}", node.project(), probe("web", more));
-        std::fs::write(both.join("service.toml"), text).unwrap();
-    };
-    std::fs::write(both.join("cluster.toml"), "[policy]\nallow_host = [\"/srv\"]\n").unwrap();
-    let path = both.to_str().unwrap();
+    let project_directory = node.directory().join("both");
+    std::fs::create_dir(&project_directory).unwrap();
+    std::fs::write(project_directory.join("cluster.toml"), "[policy]\nallow_host = [\"/srv\"]\n").unwrap();
+    let path = project_directory.to_str().unwrap();
     let row = "~ cluster.toml";
 
-    service("[service.env]\nA = \"${secrets.NOWHERE}\"\n");
+    write_service(&node, &project_directory, "[service.env]\nA = \"${secrets.NOWHERE}\"\n");
     node.orca(&["deploy", "-f", path]).exited(2).says(&["needs secret NOWHERE"]);
-    service("");
-    for look in [&["plan", "-f", path][..], &["deploy", "--dry-run", "-f", path]] {
-        let planned = node.orca(look).succeeded();
+    write_service(&node, &project_directory, "");
+    for arguments in [&["plan", "-f", path][..], &["deploy", "--dry-run", "-f", path]] {
+        let planned = node.orca(arguments).succeeded();
         assert!(planned.stdout.contains(row) && planned.stdout.contains("allow_host /srv added"), "{planned}");
     }
+
     let index = node.json(&["plan", "-f", path])["index"].to_string();
     node.orca(&["deploy", "-f", path, "--if-index", &index]).succeeded().says(&[row]);
     let again = node.orca(&["deploy", "-f", path]).succeeded();
     assert!(again.stdout.contains("Nothing to change"), "{again}");
 
-    let alone = node.directory().join("cluster.toml");
-    std::fs::write(&alone, "[policy]\nallow_host = []\n").unwrap();
-    let alone = alone.to_str().unwrap();
-    node.orca(&["plan", "--exit-code", "-f", alone]).exited(3);
-    let set = node.orca(&["deploy", "-f", alone]).succeeded();
+    let settings_file = node.directory().join("cluster.toml");
+    std::fs::write(&settings_file, "[policy]\nallow_host = []\n").unwrap();
+    let settings_file = settings_file.to_str().unwrap();
+    node.orca(&["plan", "--exit-code", "-f", settings_file]).exited(3);
+    let set = node.orca(&["deploy", "-f", settings_file]).succeeded();
     assert!(set.stdout.contains("Cluster settings changed (index "), "{set}");
-    let told = node.json_lines(&["deploy", "-f", alone]);
-    assert_eq!(told.last().unwrap()["outcome"], "unchanged", "{told:?}");
+
+    let lines = node.json_lines(&["deploy", "-f", settings_file]);
+    assert_eq!(lines.last().unwrap()["outcome"], "unchanged", "{lines:?}");
+}
+
+fn write_service(node: &Node, project_directory: &Path, extra: &str) {
+    let text = format!("project = \"{}\"\n{}", node.project(), probe("web", extra));
+    std::fs::write(project_directory.join("service.toml"), text).unwrap();
 }
 
 #[test]
-fn every_way_to_fail_has_its_exit_code() {
+fn every_kind_of_failure_has_its_exit_code() {
     let mut node = Node::start();
     let web = node.name("web");
     node.deploy(&probe("web", "[service.env]\nVERSION = \"1\"\n")).succeeded();
@@ -87,6 +91,7 @@ fn every_way_to_fail_has_its_exit_code() {
     node.orca(&["plan", "--exit-code", "-f", changed]).exited(3);
     node.orca(&["plan", "-f", changed]).succeeded();
     assert_eq!(node.text("web", "/version"), "1", "a plan changes nothing");
+
     for arguments in [
         &["logs", "nothere"][..],
         &["why", "nothere"],
@@ -98,36 +103,28 @@ fn every_way_to_fail_has_its_exit_code() {
     ] {
         node.orca(arguments).exited(5).says(&["nothere"]);
     }
+
     node.orca(&["deploy", "-f", changed, "--if-index", "1"]).exited(6).says(&["1"]);
     node.orca(&["promote", &web]).exited(6);
     let index = node.json(&["plan", "-f", changed])["index"].to_string();
     node.orca(&["deploy", "-f", changed, "--if-index", &index]).succeeded();
     node.orca(&["plan", "--exit-code", "-f", changed]).succeeded();
 
-    // A foreign token, a revoked one, a read-only one and one for another project.
-    let as_token = |token: &str, arguments: &[&str]| {
-        let mut command = node.command();
-        command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string()).args(arguments);
-        Running::start(command, b"").end()
-    };
-    as_token("orca1.nonsense", &["status"]).exited(4);
-    let create = |arguments: &[&str]| {
-        let created = node.json(&[&["token", "create"], arguments].concat());
-        (created["id"].as_str().unwrap().to_owned(), created["token"].as_str().unwrap().to_owned())
-    };
-    let (_, viewer) = create(&["eyes", "--role", "viewer"]);
-    as_token(&viewer, &["status"]).succeeded();
-    as_token(&viewer, &["deploy", "-f", changed]).succeeded();
+    // Try an invalid token, a read-only one, one for another project and a revoked one.
+    orca_with_token(&node, "orca1.nonsense", &["status"]).exited(4);
+    let (_, viewer) = create_token(&node, &["eyes", "--role", "viewer"]);
+    orca_with_token(&node, &viewer, &["status"]).succeeded();
+    orca_with_token(&node, &viewer, &["deploy", "-f", changed]).succeeded();
     let other = node.write(&probe("web", "[service.env]\nVERSION = \"3\"\n"));
-    as_token(&viewer, &["deploy", "-f", other.to_str().unwrap()]).exited(4);
-    as_token(&viewer, &["scale", &web, "2"]).exited(4);
-    as_token(&viewer, &["token", "create", "x", "--role", "admin"]).exited(4);
-    let (_, stranger) = create(&["elsewhere", "--role", "deployer", "--project", "elsewhere"]);
-    as_token(&stranger, &["scale", &web, "2"]).exited(4);
-    let (id, revoked) = create(&["gone", "--role", "admin"]);
-    as_token(&revoked, &["status"]).succeeded();
+    orca_with_token(&node, &viewer, &["deploy", "-f", other.to_str().unwrap()]).exited(4);
+    orca_with_token(&node, &viewer, &["scale", &web, "2"]).exited(4);
+    orca_with_token(&node, &viewer, &["token", "create", "x", "--role", "admin"]).exited(4);
+    let (_, other_project_token) = create_token(&node, &["elsewhere", "--role", "deployer", "--project", "elsewhere"]);
+    orca_with_token(&node, &other_project_token, &["scale", &web, "2"]).exited(4);
+    let (id, revoked) = create_token(&node, &["gone", "--role", "admin"]);
+    orca_with_token(&node, &revoked, &["status"]).succeeded();
     node.orca(&["token", "revoke", &id]).succeeded();
-    as_token(&revoked, &["status"]).exited(4);
+    orca_with_token(&node, &revoked, &["status"]).exited(4);
     assert_eq!(node.text("web", "/version"), "2");
     assert_eq!(node.status("web")["wanted"], 1);
 
@@ -135,14 +132,27 @@ fn every_way_to_fail_has_its_exit_code() {
     let down = node.orca(&["status"]).exited(10);
     eprintln!("{down}");
     assert!(down.took < UNREACHABLE_MAX, "{down}");
+
     down.says(&[&node.control().to_string(), "orca server"]);
     node.orca(&["deploy", "-f", changed]).exited(10);
     node.orca(&["--context", "nowhere", "status"]).exited(5);
     node.orca(&["version"]).succeeded();
 }
 
+/// Returns the ID and the value of a new token.
+fn create_token(node: &Node, arguments: &[&str]) -> (String, String) {
+    let created = node.json(&[&["token", "create"], arguments].concat());
+    (created["id"].as_str().unwrap().to_owned(), created["token"].as_str().unwrap().to_owned())
+}
+
+fn orca_with_token(node: &Node, token: &str, arguments: &[&str]) -> Ran {
+    let mut command = node.command();
+    command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string()).args(arguments);
+    Running::start(command, b"").end()
+}
+
 #[test]
-fn whoever_stops_waiting_is_told_that_it_goes_on() {
+fn a_client_that_stops_waiting_reports_that_the_deploy_continues() {
     requires_docker!();
     let node = Node::start();
     let slow = "[service.env]\nSTART_DELAY_MS = \"3000\"\n";
@@ -150,11 +160,13 @@ fn whoever_stops_waiting_is_told_that_it_goes_on() {
         .exited(9)
         .says(&["continues in the background"]);
     let deploy = node.start_deploy(&container("web", "1", slow), &[]);
-    wait_until("it to attach", WAIT_TIMEOUT, || deploy.stderr().contains("web"));
+    wait_until("the deploy to attach to the rollout", WAIT_TIMEOUT, || deploy.stderr().contains("web"));
+
     signal(deploy.id(), "INT");
     deploy.end().exited(9).says(&["continues in the background", "orca rollback"]);
-    wait_until("it to have gone on", WAIT_TIMEOUT, || node.status("web")["state"] == "running");
+    wait_until("the rollout to finish in the background", WAIT_TIMEOUT, || node.status("web")["state"] == "running");
     assert_eq!(node.history("web")["revisions"].as_array().unwrap().len(), 1);
+
     let follow = node.start_orca(&["logs", "-f", &node.name("web")]);
     wait_until("a line", WAIT_TIMEOUT, || follow.stdout().contains("listening"));
     signal(follow.id(), "INT");
@@ -163,16 +175,16 @@ fn whoever_stops_waiting_is_told_that_it_goes_on() {
 
 /// Commands without data of their own to print: they refuse to print it as JSON.
 const WITHOUT_JSON: [&str; 6] = ["completions", "exec", "join", "server", "tui", "witness"];
-/// They need more than one machine or one with systemd (see `cluster` and `recovery`), containers (`compose` and `job`), other files, or
-/// a list of releases (`env`), or run until they are interrupted (`web`).
-const ELSEWHERE: [&str; 11] =
+/// Commands that other tests cover. They need several machines or systemd (see `cluster` and `recovery`), containers
+/// (`compose` and `job`), other files or a list of releases (`env`), or they run until they are interrupted (`web`).
+const TESTED_ELSEWHERE: [&str; 11] =
     ["down", "import", "install-service", "job", "node", "proxy", "recover", "run", "uninstall", "update", "web"];
 
-/// They need a Docker engine (see `pull`).
+/// Commands that need a Docker engine (see `pull`).
 const WITH_ENGINE: [&str; 2] = ["cleanup", "push"];
 
 #[test]
-fn every_command_speaks_json() {
+fn every_command_supports_json_output() {
     let node = Node::start();
     let web = node.name("web");
     let project = node.project();
@@ -184,21 +196,8 @@ fn every_command_speaks_json() {
     let env = node.directory().join("secrets.env");
     std::fs::write(&env, "A=1\nB=2\n").unwrap();
     let mut covered = BTreeSet::new();
-    let mut run = |arguments: &[&str], input: &str| -> Vec<Value> {
-        covered.insert(arguments[0].to_owned());
-        let ran = node.orca_with_input(&[arguments, &["--json"]].concat(), input).succeeded();
-        let lines = ran.json_lines();
-        assert!(!lines.is_empty(), "it says something: {ran}");
-        for line in &lines {
-            assert_eq!(line["schema"], 1, "{ran}");
-            assert!(line["type"].as_str().is_some_and(|kind| !kind.is_empty()), "{ran}");
-        }
-        assert!(ran.stderr.is_empty(), "nothing beside the JSON: {ran}");
-        lines
-    };
-    let result = |lines: &[Value]| lines.last().unwrap().clone();
 
-    let planned = result(&run(&["plan", "-f", first], ""));
+    let planned = last_line(&run_json(&node, &mut covered, &["plan", "-f", first], ""));
     assert_eq!((&planned["type"], &planned["changes"]), (&"plan".into(), &true.into()));
     for (arguments, outcome) in [
         (&["deploy", "-f", first][..], "done"),
@@ -212,7 +211,7 @@ fn every_command_speaks_json() {
         (&["deploy", "-f", first], "done"),
         (&["redeploy", &web, "--detach"], "started"),
     ] {
-        let last = result(&run(arguments, ""));
+        let last = last_line(&run_json(&node, &mut covered, arguments, ""));
         assert_eq!(
             (&last["type"], &last["outcome"], &last["exit_code"]),
             (&"result".into(), &outcome.into(), &0.into()),
@@ -220,13 +219,15 @@ fn every_command_speaks_json() {
         );
     }
     wait_until("the redeploy", WAIT_TIMEOUT, || node.status("web")["state"] == "running");
+
     for arguments in [&["stop", &web][..], &["start", &web]] {
-        assert_eq!(result(&run(arguments, ""))["type"], "result");
+        assert_eq!(last_line(&run_json(&node, &mut covered, arguments, ""))["type"], "result");
     }
     for (mode, is_on) in [("on", true), ("off", false)] {
-        let last = result(&run(&["maintenance", mode, &web], ""));
+        let last = last_line(&run_json(&node, &mut covered, &["maintenance", mode, &web], ""));
         assert_eq!((&last["type"], &last["maintenance"]), (&"change".into(), &is_on.into()), "{last}");
     }
+
     node.text("web", "/log?hello");
     for (arguments, kind) in [
         (&["status"][..], "status"),
@@ -262,42 +263,70 @@ fn every_command_speaks_json() {
         (&["init"], "templates"),
         (&["init", "wasm"], "file"),
     ] {
-        assert_eq!(result(&run(arguments, ""))["type"], kind, "{arguments:?}");
+        assert_eq!(last_line(&run_json(&node, &mut covered, arguments, ""))["type"], kind, "{arguments:?}");
     }
-    assert_eq!(result(&run(&["secrets", "set", "C", "-p", project], "value"))["type"], "change");
-    let token = result(&run(&["token", "create", "ci", "--role", "deployer"], ""));
+    assert_eq!(
+        last_line(&run_json(&node, &mut covered, &["secrets", "set", "C", "-p", project], "value"))["type"],
+        "change"
+    );
+
+    let token = last_line(&run_json(&node, &mut covered, &["token", "create", "ci", "--role", "deployer"], ""));
     assert_eq!(token["type"], "token");
-    assert_eq!(result(&run(&["token", "revoke", token["id"].as_str().unwrap()], ""))["type"], "change");
-    let (data, control) = (node.data_dir(), node.control().to_string());
+    assert_eq!(
+        last_line(&run_json(&node, &mut covered, &["token", "revoke", token["id"].as_str().unwrap()], ""))["type"],
+        "change"
+    );
+
+    let data = node.data_dir();
+    let control = node.control().to_string();
     let up = ["up", second, "--data-dir", data.to_str().unwrap(), "--listen", &control];
     for outcome in ["done", "unchanged"] {
-        let lines = run(&up, "");
-        let last = result(&lines);
+        let lines = run_json(&node, &mut covered, &up, "");
+        let last = last_line(&lines);
         assert_eq!((&last["outcome"], &last["exit_code"]), (&outcome.into(), &0.into()), "{last}");
         let url = format!("http://web.test:{}/", node.proxy().port());
         assert_eq!(last["urls"], serde_json::json!({ &web: [url] }), "{last}");
         assert_eq!(lines.iter().filter(|line| line["type"] == "result").count(), 1, "{lines:?}");
         assert_eq!(lines[0]["type"], "plan", "{lines:?}");
     }
-    assert_eq!(result(&run(&["rm", "-y", &web], ""))["outcome"], "done");
-    assert_eq!(result(&run(&["rebalance"], ""))["outcome"], "unchanged");
-    assert_eq!(result(&run(&["drain", "n1"], ""))["type"], "node");
-    assert_eq!(result(&run(&["undrain", "n1"], ""))["type"], "change");
+    assert_eq!(last_line(&run_json(&node, &mut covered, &["rm", "-y", &web], ""))["outcome"], "done");
+    assert_eq!(last_line(&run_json(&node, &mut covered, &["rebalance"], ""))["outcome"], "unchanged");
+    assert_eq!(last_line(&run_json(&node, &mut covered, &["drain", "n1"], ""))["type"], "node");
+    assert_eq!(last_line(&run_json(&node, &mut covered, &["undrain", "n1"], ""))["type"], "change");
 
     let help = node.orca(&["--help"]).succeeded().stdout;
     let commands = help.split("Commands:\n").skip(1).map(|group| group.split("\n\n").next().unwrap());
     let commands = commands.flat_map(str::lines).map(|line| line.split_whitespace().next().unwrap());
     let missing: Vec<&str> = commands
-        .filter(|name| !covered.contains(*name) && !WITHOUT_JSON.contains(name) && !ELSEWHERE.contains(name))
+        .filter(|name| !covered.contains(*name) && !WITHOUT_JSON.contains(name) && !TESTED_ELSEWHERE.contains(name))
         .filter(|name| !WITH_ENGINE.contains(name))
         .collect();
     assert!(missing.is_empty(), "this test does not know {missing:?}");
+
     for arguments in [&["completions", "bash"][..], &["exec", &web, "--", "x"], &["server"]] {
         node.orca(&[&["--json"], arguments].concat()).exited(2).says(&["this command has no JSON output"]);
         let help = node.orca(&[arguments[0], "--help"]).succeeded().stdout;
         assert!(help.contains("--timeout") && !help.contains("--json"), "{help}");
     }
     assert!(node.orca(&["completions", "bash"]).succeeded().stdout.contains("orca"));
+}
+
+fn last_line(lines: &[Value]) -> Value {
+    lines.last().unwrap().clone()
+}
+
+/// Runs a command with `--json`, validates its lines, and adds the command to `covered`.
+fn run_json(node: &Node, covered: &mut BTreeSet<String>, arguments: &[&str], input: &str) -> Vec<Value> {
+    covered.insert(arguments[0].to_owned());
+    let output = node.orca_with_input(&[arguments, &["--json"]].concat(), input).succeeded();
+    let lines = output.json_lines();
+    assert!(!lines.is_empty(), "the command prints at least one line: {output}");
+    for line in &lines {
+        assert_eq!(line["schema"], 1, "{output}");
+        assert!(line["type"].as_str().is_some_and(|kind| !kind.is_empty()), "{output}");
+    }
+    assert!(output.stderr.is_empty(), "nothing beside the JSON: {output}");
+    lines
 }
 
 #[test]
@@ -307,11 +336,11 @@ fn logs_are_read_filtered_and_followed() {
     let web = node.name("web");
     node.deploy(&format!("{}{}", probe("web", "replicas = 2\n"), container("box", "1", ""))).succeeded();
     node.text("web", "/log?early-one");
-    let read = |arguments: &[&str]| node.orca(&[&["logs", &web], arguments].concat()).succeeded().stdout;
     wait_until("the line in the log", WAIT_TIMEOUT, || {
-        read(&[]).contains("early-one") && read(&[]).contains("EARLY-ONE")
+        read_logs(&node, &web, &[]).contains("early-one") && read_logs(&node, &web, &[]).contains("EARLY-ONE")
     });
-    // A second boundary between the two lets a date distinguish them.
+
+    // Wait for the next full second, so that a date can separate the earlier lines from the later ones.
     let early = node.json_lines(&["logs", &web]).iter().filter_map(|line| line["at"].as_u64()).max().unwrap();
     let (since, _) = wait_for("a second to pass", WAIT_TIMEOUT, || {
         let date = Command::new("date").args(["-u", "+%s %Y-%m-%dT%H:%M:%SZ"]).output().unwrap().stdout;
@@ -320,21 +349,26 @@ fn logs_are_read_filtered_and_followed() {
         (seconds.parse::<u64>().unwrap() * 1000 > early).then(|| date.to_owned())
     });
     node.text("web", "/log?late-one");
-    wait_until("the later line", WAIT_TIMEOUT, || read(&[]).contains("late-one"));
-    let late = read(&["--since", &since]);
+    wait_until("the later line", WAIT_TIMEOUT, || read_logs(&node, &web, &[]).contains("late-one"));
+
+    let late = read_logs(&node, &web, &["--since", &since]);
     assert!(late.contains("late-one") && !late.contains("early-one"), "since {since}: {late}");
-    assert!(read(&["--since", "10m"]).contains("early-one"));
-    let found = read(&["--grep", "EARLY"]);
+    assert!(read_logs(&node, &web, &["--since", "10m"]).contains("early-one"));
+
+    let found = read_logs(&node, &web, &["--grep", "EARLY"]);
     assert!(found.contains("EARLY-ONE") && !found.contains("early-one") && !found.contains("late"), "{found}");
-    assert_eq!(read(&["--tail", "1"]).lines().count(), 1);
-    assert!(read(&["--tail", "all", "--since", "2020-01-31"]).lines().count() > 1);
+    assert_eq!(read_logs(&node, &web, &["--tail", "1"]).lines().count(), 1);
+    assert!(read_logs(&node, &web, &["--tail", "all", "--since", "2020-01-31"]).lines().count() > 1);
+
     let lines = node.json_lines(&["logs", &web]);
-    let said =
-        |text: &str| lines.iter().find(|line| line["text"] == text).unwrap_or_else(|| panic!("no {text}")).clone();
-    assert_eq!((&said("early-one")["stream"], &said("EARLY-ONE")["stream"]), (&"stdout".into(), &"stderr".into()));
-    let one = format!("r{}", said("early-one")["replica"].as_u64().unwrap());
-    assert!(read(&["--replica", &one]).contains("early-one"));
-    assert!(node.orca(&["logs", &format!("{web}/{one}")]).succeeded().stdout.contains("early-one"));
+    assert_eq!(
+        (&find_line(&lines, "early-one")["stream"], &find_line(&lines, "EARLY-ONE")["stream"]),
+        (&"stdout".into(), &"stderr".into())
+    );
+
+    let replica = format!("r{}", find_line(&lines, "early-one")["replica"].as_u64().unwrap());
+    assert!(read_logs(&node, &web, &["--replica", &replica]).contains("early-one"));
+    assert!(node.orca(&["logs", &format!("{web}/{replica}")]).succeeded().stdout.contains("early-one"));
 
     let mut follow = node.start_orca(&["logs", "-f", "--grep", "live", &web]);
     wait_until("a followed line", WAIT_TIMEOUT, || {
@@ -342,6 +376,7 @@ fn logs_are_read_filtered_and_followed() {
         follow.stdout().contains("live-line")
     });
     assert!(follow.is_running());
+
     let replicas: BTreeSet<String> = wait_for("lines of both replicas", WAIT_TIMEOUT, || {
         node.text("web", "/log?live-line");
         let text = follow.stdout();
@@ -357,9 +392,17 @@ fn logs_are_read_filtered_and_followed() {
     let container = node.orca(&["logs", "-t", &node.name("box")]).succeeded().stdout;
     assert!(container.contains("version 1 listening on http://"), "{container}");
     node.orca(&["restart", &node.name("box")]).succeeded();
-    let mut gone = node.start_orca(&["logs", "-f", &node.name("box")]);
-    wait_until("the log of the new container", WAIT_TIMEOUT, || gone.stdout().contains("listening"));
-    gone.kill();
+    let mut restarted_follow = node.start_orca(&["logs", "-f", &node.name("box")]);
+    wait_until("the log of the new container", WAIT_TIMEOUT, || restarted_follow.stdout().contains("listening"));
+    restarted_follow.kill();
+}
+
+fn find_line(lines: &[Value], text: &str) -> Value {
+    lines.iter().find(|line| line["text"] == text).unwrap_or_else(|| panic!("no {text}")).clone()
+}
+
+fn read_logs(node: &Node, web: &str, arguments: &[&str]) -> String {
+    node.orca(&[&["logs", web], arguments].concat()).succeeded().stdout
 }
 
 /// Runs a command in its own 91x33 terminal.
@@ -373,41 +416,41 @@ fn in_terminal(node: &Node, arguments: &str) -> Ran {
 }
 
 #[test]
-fn a_command_runs_in_a_replica_as_if_it_ran_here() {
+fn exec_forwards_input_output_exit_code_and_terminal() {
     requires_docker!();
     let node = Node::start();
     node.deploy(&format!("{}{}", container("web", "1", "[service.env]\nA = \"b c\"\n"), probe("wasm", ""))).succeeded();
     let web = node.name("web");
-    let exec = |command: &[&str], input: &str| {
-        let all = [&["exec", &web, "--", "/orca-test-app"], command].concat();
-        node.orca_with_input(&all, input)
-    };
-    assert_eq!(exec(&["echo", "a", "b"], "").succeeded().stdout, "a b\n");
-    assert_eq!(exec(&["env", "A"], "").succeeded().stdout, "b c\n");
-    assert_eq!(exec(&["cat"], "through and back\n").succeeded().stdout, "through and back\n");
-    let complained = exec(&["complain", "oh"], "").succeeded();
-    assert_eq!((complained.stdout.as_str(), complained.stderr.as_str()), ("", "oh\n"));
+    assert_eq!(exec_test_app(&node, &web, &["echo", "a", "b"], "").succeeded().stdout, "a b\n");
+    assert_eq!(exec_test_app(&node, &web, &["env", "A"], "").succeeded().stdout, "b c\n");
+    assert_eq!(exec_test_app(&node, &web, &["cat"], "through and back\n").succeeded().stdout, "through and back\n");
+
+    let with_stderr = exec_test_app(&node, &web, &["complain", "oh"], "").succeeded();
+    assert_eq!((with_stderr.stdout.as_str(), with_stderr.stderr.as_str()), ("", "oh\n"));
     for code in [1, 7, 42, 255] {
-        exec(&["exit", &code.to_string()], "").exited(code);
+        exec_test_app(&node, &web, &["exit", &code.to_string()], "").exited(code);
     }
-    assert_eq!(exec(&["size"], "").succeeded().stdout, "no terminal\n");
+    assert_eq!(exec_test_app(&node, &web, &["size"], "").succeeded().stdout, "no terminal\n");
+
     let absent = node.orca(&["exec", &web, "--", "/no/such/program"]);
     eprintln!("{absent}");
-    assert_eq!((absent.code, absent.stdout.as_str()), (127, ""), "as a shell says it: {absent}");
+    assert_eq!((absent.code, absent.stdout.as_str()), (127, ""), "a shell uses the same exit code: {absent}");
     assert!(absent.stderr.contains("/no/such/program"), "{absent}");
-    let unfit = node.orca(&["exec", &web, "--", "/etc"]);
-    assert_eq!((unfit.code, unfit.stdout.as_str()), (126, ""), "{unfit}");
+
+    let not_executable = node.orca(&["exec", &web, "--", "/etc"]);
+    assert_eq!((not_executable.code, not_executable.stdout.as_str()), (126, ""), "{not_executable}");
     let module = node.orca(&["exec", &node.name("wasm"), "--", "sh"]);
     eprintln!("{module}");
     assert_ne!(module.code, 0);
     module.says(&["module"]);
 
-    let shown = in_terminal(&node, &format!("exec {web} -- /orca-test-app exit 5"));
-    assert_eq!(shown.code, 5, "{shown}");
+    let exited = in_terminal(&node, &format!("exec {web} -- /orca-test-app exit 5"));
+    assert_eq!(exited.code, 5, "{exited}");
     let size = in_terminal(&node, &format!("exec {web} -- /orca-test-app size"));
     assert!(size.stdout.contains("91x33"), "{size}");
-    let without = in_terminal(&node, &format!("exec -T {web} -- /orca-test-app size"));
-    assert!(without.stdout.contains("no terminal"), "{without}");
+
+    let without_terminal = in_terminal(&node, &format!("exec -T {web} -- /orca-test-app size"));
+    assert!(without_terminal.stdout.contains("no terminal"), "{without_terminal}");
     let events = node.json_lines(&["events", &web]);
     assert!(
         events.iter().any(|event| event["kind"] == "executed" && event["actor"].to_string().contains("admin")),
@@ -415,24 +458,33 @@ fn a_command_runs_in_a_replica_as_if_it_ran_here() {
     );
 }
 
+fn exec_test_app(node: &Node, web: &str, command: &[&str], input: &str) -> Ran {
+    let all = [&["exec", web, "--", "/orca-test-app"], command].concat();
+    node.orca_with_input(&all, input)
+}
+
 #[test]
-fn a_command_whose_person_has_gone_ends() {
+fn an_exec_command_is_stopped_when_its_client_disconnects() {
     requires_docker!();
     let node = Node::start();
     node.deploy(&container("web", "1", "")).succeeded();
     let web = node.name("web");
     let ids = container_ids(&node, "web");
-    let goes_on = || docker(&["top", &ids[0]]).contains("sleep 600000");
+
     // The command neither reads nor prints, so it cannot detect the disconnect itself.
-    let mut person = node.start_orca(&["exec", &web, "--", "/orca-test-app", "sleep", "600000"]);
-    wait_until("the command to run", WAIT_TIMEOUT, goes_on);
-    person.kill();
-    person.end();
-    wait_until("the command's end", WAIT_TIMEOUT, || !goes_on());
+    let mut client = node.start_orca(&["exec", &web, "--", "/orca-test-app", "sleep", "600000"]);
+    wait_until("the command to run", WAIT_TIMEOUT, || is_sleep_running(&ids[0]));
+    client.kill();
+    client.end();
+    wait_until("the command's end", WAIT_TIMEOUT, || !is_sleep_running(&ids[0]));
+}
+
+fn is_sleep_running(container_id: &str) -> bool {
+    docker(&["top", container_id]).contains("sleep 600000")
 }
 
 #[test]
-fn every_change_is_told_with_who_did_it() {
+fn every_change_is_an_event_with_its_actor() {
     let node = Node::start();
     let mut follow = node.start_orca(&["events", "-f", "--json"]);
     node.deploy(&probe("web", "")).succeeded();
@@ -442,40 +494,55 @@ fn every_change_is_told_with_who_did_it() {
     let robot = created["token"].as_str().unwrap();
     let path = format!("/api/v1/services/{}/web/scale", node.project());
     assert_eq!(node.api_as(robot, "POST", &path, "{\"replicas\": 3}").status, 200);
+
     node.orca(&["rm", "-y", &node.name("web")]).succeeded();
-    let wanted = ["deployed", "scaled", "secret_set", "token_created", "rollout_done", "service_removed"];
-    let kinds = |lines: &[Value]| {
-        lines.iter().filter_map(|line| line["kind"].as_str().map(str::to_owned)).collect::<BTreeSet<_>>()
-    };
-    let parse = |text: &str| text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect::<Vec<Value>>();
-    wait_until("all followed", WAIT_TIMEOUT, || {
-        let seen = kinds(&parse(&follow.stdout()));
-        wanted.iter().all(|kind| seen.contains(*kind))
+    let expected_kinds = ["deployed", "scaled", "secret_set", "token_created", "rollout_done", "service_removed"];
+    wait_until("all events in the followed stream", WAIT_TIMEOUT, || {
+        let seen = event_kinds(&parse_json_lines(&follow.stdout()));
+        expected_kinds.iter().all(|kind| seen.contains(*kind))
     });
+
     follow.kill();
     let all = node.json_lines(&["events", "-n", "1000"]);
-    let by = |actor: &str, kind: &str| {
-        all.iter().any(|event| event["kind"] == kind && event["actor"].to_string().contains(actor))
-    };
-    assert!(by("admin", "scaled") && by("robot", "scaled") && by("orca", "rollout_done"), "{all:?}");
+    assert!(
+        has_event(&all, "admin", "scaled")
+            && has_event(&all, "robot", "scaled")
+            && has_event(&all, "orca", "rollout_done"),
+        "{all:?}"
+    );
     assert!(all.iter().filter(|event| event["kind"] == "scaled").all(|event| event["source"].is_string()), "{all:?}");
-    let only = node.json_lines(&["events", "-p", "nowhere"]);
-    assert_eq!(only.iter().filter(|line| line["type"] == "event").count(), 0);
+
+    let of_other_project = node.json_lines(&["events", "-p", "nowhere"]);
+    assert_eq!(of_other_project.iter().filter(|line| line["type"] == "event").count(), 0);
     assert_eq!(node.json_lines(&["events", "-n", "2"]).iter().filter(|line| line["type"] == "event").count(), 2);
 }
 
+fn has_event(events: &[Value], actor: &str, kind: &str) -> bool {
+    events.iter().any(|event| event["kind"] == kind && event["actor"].to_string().contains(actor))
+}
+
+fn parse_json_lines(text: &str) -> Vec<Value> {
+    text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+}
+
+fn event_kinds(lines: &[Value]) -> BTreeSet<String> {
+    lines.iter().filter_map(|line| line["kind"].as_str().map(str::to_owned)).collect()
+}
+
 #[test]
-fn the_http_api_does_what_the_command_line_does() {
+fn the_http_api_offers_the_operations_of_the_command_line() {
     let node = Node::start();
-    let plain = |method, path, fields: &[(&str, &str)]| request(node.control(), method, path, fields, b"").unwrap();
-    assert_eq!(plain("GET", "/api/v1/health", &[]).status, 200);
-    assert_eq!(plain("GET", "/api/v1/openapi.json", &[]).status, 200);
+    let request_without_token =
+        |method, path, fields: &[(&str, &str)]| request(node.control(), method, path, fields, b"").unwrap();
+    assert_eq!(request_without_token("GET", "/api/v1/health", &[]).status, 200);
+    assert_eq!(request_without_token("GET", "/api/v1/openapi.json", &[]).status, 200);
+
     for path in ["/api/v1/status", "/metrics", "/api/v1/secrets", "/api/v1/tokens"] {
-        let answer = plain("GET", path, &[]);
-        assert_eq!(answer.status, 401, "{path}: {answer:?}");
-        assert!(answer.head.to_lowercase().contains("application/problem+json"), "{answer:?}");
+        let response = request_without_token("GET", path, &[]);
+        assert_eq!(response.status, 401, "{path}: {response:?}");
+        assert!(response.head.to_lowercase().contains("application/problem+json"), "{response:?}");
     }
-    assert_eq!(plain("GET", "/api/v1/status", &[("authorization", "Bearer orca1.a.b.c")]).status, 401);
+    assert_eq!(request_without_token("GET", "/api/v1/status", &[("authorization", "Bearer orca1.a.b.c")]).status, 401);
 
     // Upload the module first, then put the project as the file that a user would write.
     let module_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm");
@@ -483,6 +550,7 @@ fn the_http_api_does_what_the_command_line_does() {
     let project = format!("/api/v1/projects/{}", node.project());
     let refused = node.api("PUT", &project, &file);
     assert!((400..500).contains(&refused.status), "a module is not a path on the server: {refused:?}");
+
     node.deploy(&probe("web", "")).succeeded();
     let service = format!("/api/v1/services/{}/web", node.project());
     assert_eq!(node.api("GET", &service, "").json()["state"], "running");
@@ -491,6 +559,7 @@ fn the_http_api_does_what_the_command_line_does() {
     assert_eq!(node.api("POST", &format!("{service}/scale"), "{\"replicas\": 2, \"x\": 1}").status, 400);
     assert_eq!(node.api("GET", "/api/v1/services/no/where", "").status, 404);
     assert_eq!(node.api("POST", &format!("{service}/promote"), "").status, 409);
+
     let bad = node.api("PUT", &project, "[[service]]\nname = \"web\"\nimge = \"a\"\n");
     assert_eq!(bad.status, 400, "{bad:?}");
     assert!(bad.json()["errors"].as_array().is_some_and(|errors| !errors.is_empty()), "{bad:?}");
@@ -500,14 +569,15 @@ fn the_http_api_does_what_the_command_line_does() {
     assert_eq!(node.api_as(&viewer, "POST", &format!("{service}/stop"), "").status, 403);
     assert_eq!(node.api_as(&viewer, "GET", "/metrics", "").status, 200);
     assert_eq!(node.api("DELETE", &service, "").status, 200);
-    wait_until("it to go", WAIT_TIMEOUT, || node.api("GET", &service, "").status == 404);
+    wait_until("the service to be removed", WAIT_TIMEOUT, || node.api("GET", &service, "").status == 404);
 }
 
 #[test]
-fn a_server_on_the_network_keeps_plain_http_at_home_and_tells_its_labels() {
+fn a_server_on_all_addresses_serves_plain_http_only_on_loopback_and_reports_its_labels() {
     let node = Node::prepare(Setup::default());
     let data = node.data_dir();
-    let (data, proxy) = (data.to_str().unwrap(), node.proxy().to_string());
+    let data = data.to_str().unwrap();
+    let proxy = node.proxy().to_string();
     let mut server = node.start_orca(&[
         "server",
         "--data-dir",
@@ -520,30 +590,35 @@ fn a_server_on_the_network_keeps_plain_http_at_home_and_tells_its_labels() {
         "zone=eu-1",
     ]);
     let (http, _) = wait_for("the address of the API", WAIT_TIMEOUT, || {
-        assert!(server.is_running(), "it ended: {}", server.stderr());
+        assert!(server.is_running(), "the process exited: {}", server.stderr());
         let log = server.stderr();
         let started =
             log.lines().find(|line| line.contains("control node started") && line.contains("quic=0.0.0.0:"))?;
         started.split_whitespace().find_map(|word| word.strip_prefix("http="))?.parse::<SocketAddr>().ok()
     });
     assert_eq!(http.ip(), IpAddr::from([127, 0, 0, 1]));
-    // 503 until its leader is elected.
-    wait_until("its health", WAIT_TIMEOUT, || request(http, "GET", "/api/v1/health", &[], b"").unwrap().status == 200);
-    wait_until("the access it gives", WAIT_TIMEOUT, || node.token_file().exists());
 
-    let here = "[service.placement]\nlabels = { zone = \"eu-1\" }\n";
-    node.deploy(&probe("here", here)).succeeded();
+    // The status is 503 until a leader is elected.
+    wait_until("the server to be healthy", WAIT_TIMEOUT, || {
+        request(http, "GET", "/api/v1/health", &[], b"").unwrap().status == 200
+    });
+    wait_until("the token file", WAIT_TIMEOUT, || node.token_file().exists());
+
+    let placement = "[service.placement]\nlabels = { zone = \"eu-1\" }\n";
+    node.deploy(&probe("here", placement)).succeeded();
     let nodes = node.orca(&["nodes"]).succeeded();
     assert!(nodes.stdout.contains("zone=eu-1"), "{nodes}");
-    let elsewhere = probe("elsewhere", &here.replace("eu-1", "us-1"));
-    let waits = node.deploy_with(&format!("{}{elsewhere}", probe("here", here)), &["--detach"]).succeeded();
-    eprintln!("{waits}");
+
+    let elsewhere = probe("elsewhere", &placement.replace("eu-1", "us-1"));
+    let pending = node.deploy_with(&format!("{}{elsewhere}", probe("here", placement)), &["--detach"]).succeeded();
+    eprintln!("{pending}");
     let name = node.name("elsewhere");
-    let told = ["no node has the label zone = `us-1`", "`orca server --label zone=us-1`"];
-    wait_until("its cause", WAIT_TIMEOUT, || {
+    let hints = ["no node has the label zone = `us-1`", "`orca server --label zone=us-1`"];
+    wait_until("the cause in `orca why`", WAIT_TIMEOUT, || {
         let why = node.orca(&["why", &name]);
-        told.iter().all(|told| why.stdout.contains(told))
+        hints.iter().all(|hint| why.stdout.contains(hint))
     });
+
     let refused = node.orca(&["server", "--data-dir", data, "--label", "zone"]).exited(2);
     refused.says(&["`zone` is not a label", "KEY=VALUE"]);
     signal(server.id(), "TERM");
@@ -551,103 +626,121 @@ fn a_server_on_the_network_keeps_plain_http_at_home_and_tells_its_labels() {
 }
 
 #[test]
-fn up_is_all_a_newcomer_needs() {
+fn up_starts_a_server_and_deploys_the_example() {
     let node = Node::prepare(Setup::default());
     let hello = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/hello");
-    let (data, proxy, control) = (node.data_dir(), node.proxy().to_string(), node.control().to_string());
-    let (hello, data) = (hello.to_str().unwrap(), data.to_str().unwrap());
+    let data = node.data_dir();
+    let proxy = node.proxy().to_string();
+    let control = node.control().to_string();
+    let hello = hello.to_str().unwrap();
+    let data = data.to_str().unwrap();
     let mut up = node.start_orca(&["up", hello, "--data-dir", data, "--http", &proxy, "--listen", &control]);
-    let took = wait_until("the example to answer", UP_MAX, || {
-        assert!(up.is_running(), "it ended: {}", up.stderr());
-        let answer = TcpStream::connect(node.proxy()).ok().and_then(|_| node.get("any", "/").ok());
-        answer.is_some_and(|answer| answer.status == 200)
+    let elapsed = wait_until("the example to respond", UP_MAX, || {
+        assert!(up.is_running(), "the process exited: {}", up.stderr());
+        let response = TcpStream::connect(node.proxy()).ok().and_then(|_| node.get("any", "/").ok());
+        response.is_some_and(|response| response.status == 200)
     });
-    eprintln!("answered {took:.2?} after its start");
+    eprintln!("answered {elapsed:.2?} after its start");
     let url = format!("  web                  http://localhost:{}/\n", node.proxy().port());
     wait_until("the URL", WAIT_TIMEOUT, || up.stdout().contains(&url));
     wait_until("the status", WAIT_TIMEOUT, || up.stdout().contains("hello/web"));
     assert!(node.get("any", "/").unwrap().body.contains("Hello from Orca"));
-    // A second one on the same data deploys to the first, and prints the same URL.
-    let same = ["--no-follow", "--data-dir", data, "--http", &proxy, "--listen", &control];
-    let again = node.orca(&[&["up", hello], &same[..]].concat()).succeeded();
+
+    // A second `up` with the same data directory deploys to the first server, and prints the same URL.
+    let server_options = ["--no-follow", "--data-dir", data, "--http", &proxy, "--listen", &control];
+    let again = node.orca(&[&["up", hello], &server_options[..]].concat()).succeeded();
     let again = again.says(&["a server is already running at"]);
     assert!(again.stdout.ends_with(&url) && !again.stderr.contains("http://"), "{again}");
+
     // This works at any listen address of the first server.
     let elsewhere = node.orca(&["up", hello, "--no-follow", "--data-dir", data]).succeeded();
     elsewhere.says(&["a server is already running at", &control]);
     // A refused deploy changes nothing, so no secret was created for it.
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm");
-    let taker = format!(
+    let conflicting = format!(
         "project = \"taker\"\n[[service]]\nname = \"web\"\nmodule = \"{}\"\nroutes = [\"/*\"]\n\
          env = {{ A = \"${{secrets.A}}\" }}\n",
         fixture.display()
     );
-    let taker = node.write(&taker);
-    let refused = node.orca(&[&["up", taker.to_str().unwrap(), "--generate-secrets"], &same[..]].concat()).exited(2);
+    let conflicting = node.write(&conflicting);
+    let refused = node
+        .orca(&[&["up", conflicting.to_str().unwrap(), "--generate-secrets"], &server_options[..]].concat())
+        .exited(2);
     refused.says(&["`/*` is already routed to `hello/web`", "service.toml:5", "^^^^", "needs secret A", "2 problems"]);
     assert_eq!(node.json(&["secrets", "list"])["secrets"], Value::Array(Vec::new()));
+
     signal(up.id(), "INT");
-    let ended = up.end().succeeded();
-    eprintln!("{ended}");
-    assert!(!ended.stderr.contains("WARN"), "the first lines are for a newcomer: {ended}");
+    let output = up.end().succeeded();
+    eprintln!("{output}");
+    assert!(!output.stderr.contains("WARN"), "the first lines are for a newcomer: {output}");
 
     // The address recorded by a killed server may now belong to another cluster's server.
     let other = Node::start();
-    let written = Path::new(data).join("address");
-    assert!(!written.exists(), "it was taken back");
-    std::fs::write(&written, other.control().to_string()).unwrap();
+    let address_file = Path::new(data).join("address");
+    assert!(!address_file.exists(), "the server removes its address file when it stops");
+    std::fs::write(&address_file, other.control().to_string()).unwrap();
     let mut up = node.start_orca(&["up", hello, "--data-dir", data, "--http", &proxy, "--listen", &control]);
-    wait_until("the example to answer again", UP_MAX, || {
-        assert!(up.is_running(), "it ended: {}", up.stderr());
+    wait_until("the example to respond again", UP_MAX, || {
+        assert!(up.is_running(), "the process exited: {}", up.stderr());
         up.stdout().contains(&url)
     });
     assert!(!up.stderr().contains("a server is already running at"), "{}", up.stderr());
-    assert_eq!(std::fs::read_to_string(&written).unwrap().trim(), control);
+    assert_eq!(std::fs::read_to_string(&address_file).unwrap().trim(), control);
+
     signal(up.id(), "INT");
     up.end().succeeded();
 }
 
 #[test]
-fn a_whole_project_is_one_change() {
+fn commands_act_on_a_whole_project() {
     let node = Node::start();
-    let (web, api) = (node.name("web"), node.name("api"));
+    let web = node.name("web");
+    let api = node.name("api");
     let project = format!("{}/", node.project());
     node.deploy(&format!("{}{}", probe("web", ""), probe("api", ""))).succeeded();
     let shown = node.json(&["status", &project]);
     assert_eq!(shown["services"].as_array().unwrap().len(), 2, "{shown}");
+
     let why = node.orca(&["why", &project]).succeeded();
     assert!(why.stdout.contains(&web) && why.stdout.contains(&api), "{why}");
     node.text("web", "/log?from-web");
     node.text("api", "/log?from-api");
     wait_until("the lines of both", WAIT_TIMEOUT, || {
         let logs = node.orca(&["logs", &project]).succeeded().stdout;
-        let line = |service: &str| {
-            logs.lines()
-                .any(|line| line.starts_with(&format!("{service}/r")) && line.ends_with(&format!("from-{service}")))
-        };
-        line("web") && line("api")
+        has_log_line(&logs, "web") && has_log_line(&logs, "api")
     });
-    let state = |service: &str| node.status(service)["state"].clone();
+
     let stopped = node.orca(&["stop", &project]).succeeded();
     assert!(stopped.stdout.contains(&format!("{web}: Stopped")), "{stopped}");
-    assert_eq!((state("web"), state("api")), ("stopped".into(), "stopped".into()));
+    assert_eq!((service_state(&node, "web"), service_state(&node, "api")), ("stopped".into(), "stopped".into()));
+
     // The slash is optional if no service has that name.
     node.orca(&["start", node.project()]).succeeded();
-    assert_eq!((state("web"), state("api")), ("running".into(), "running".into()));
+    assert_eq!((service_state(&node, "web"), service_state(&node, "api")), ("running".into(), "running".into()));
     let restarted = node.json_lines(&["restart", &project]).pop().unwrap();
     assert_eq!((&restarted["outcome"], restarted["services"].as_array().unwrap().len()), (&"done".into(), 2));
+
     node.orca(&["scale", &project, "2"]).exited(2).says(&["is a whole project", &web]);
     node.orca(&["rm", &project]).exited(2).says(&["pass -y", &web, &api]);
     let planned = node.json(&["rm", &project, "--dry-run"]);
     assert_eq!(planned["services"], serde_json::json!([api, web]), "{planned}");
+
     node.orca(&["rm", &project, "-y"]).succeeded();
     for arguments in [&["status"][..], &["logs"], &["why"], &["rm", "-y"]] {
         node.orca(&[arguments, &[project.as_str()]].concat()).exited(5);
     }
 }
 
+fn service_state(node: &Node, service: &str) -> Value {
+    node.status(service)["state"].clone()
+}
+
+fn has_log_line(logs: &str, service: &str) -> bool {
+    logs.lines().any(|line| line.starts_with(&format!("{service}/r")) && line.ends_with(&format!("from-{service}")))
+}
+
 #[test]
-fn settings_that_take_away_what_runs_name_it_and_ask() {
+fn settings_that_revoke_access_of_a_running_service_name_it_and_need_confirmation() {
     requires_docker!();
     let node = Node::start();
     let web = node.name("web");
@@ -658,30 +751,36 @@ fn settings_that_take_away_what_runs_name_it_and_ask() {
     let volume = format!("[[service.volume]]\nhost = \"{share}\"\npath = \"/share\"\n");
     let file = node.write(&container("web", "1", &volume));
     let file = file.to_str().unwrap();
+
     // The error shows the position in the file and the fix.
     node.orca(&["plan", "-f", file]).exited(4).says(&["cluster does not allow", "^^^^", share, "allow_host"]);
-    let settings = node.directory().join("cluster.toml");
-    let allow = |paths: &str| std::fs::write(&settings, format!("[policy]\nallow_host = [{paths}]\n")).unwrap();
-    let settings = settings.to_str().unwrap();
-    allow(&format!("\"{share}\""));
+    let settings_path = node.directory().join("cluster.toml");
+    let settings = settings_path.to_str().unwrap();
+    write_allowed_hosts(&settings_path, &format!("\"{share}\""));
     node.orca(&["deploy", "-f", settings]).succeeded();
     node.orca(&["deploy", "-f", file]).succeeded();
-    allow("\"/opt\"");
+    write_allowed_hosts(&settings_path, "\"/opt\"");
     let planned = node.orca(&["plan", "-f", settings]).succeeded();
     assert!(planned.stderr.contains(&format!("{web} ({share})")), "{planned}");
+
     node.orca(&["deploy", "-f", settings]).exited(2).says(&[&web, share, "pass -y"]);
     node.orca(&["deploy", "-f", file]).succeeded();
     node.orca(&["deploy", "-y", "-f", settings]).succeeded();
     assert_eq!(node.status("web")["state"], "running");
+
     // A setting that no cluster can allow is reported before anything is sent.
-    let never = node.write(&container("web", "1", &volume.replace(share, "/etc/shadow")));
-    node.orca(&["plan", "-f", never.to_str().unwrap()])
+    let forbidden = node.write(&container("web", "1", &volume.replace(share, "/etc/shadow")));
+    node.orca(&["plan", "-f", forbidden.to_str().unwrap()])
         .exited(2)
         .says(&["`/etc/shadow` cannot be mounted", "/srv/NAME"]);
 }
 
+fn write_allowed_hosts(settings_path: &Path, paths: &str) {
+    std::fs::write(settings_path, format!("[policy]\nallow_host = [{paths}]\n")).unwrap();
+}
+
 #[test]
-fn what_other_tools_are_given_is_told_what_it_is_here() {
+fn input_meant_for_other_tools_is_refused_with_the_orca_equivalent() {
     let node = Node::prepare(Setup::default());
     let manifest = node.directory().join("web.yml");
     std::fs::write(&manifest, "apiVersion: v1\nkind: Service\n").unwrap();
@@ -689,10 +788,12 @@ fn what_other_tools_are_given_is_told_what_it_is_here() {
     for arguments in [&["deploy", "-f", manifest][..], &["plan", "-f", manifest], &["up", manifest]] {
         node.orca(arguments).exited(2).says(&["is a Kubernetes manifest (YAML); Orca reads TOML", "orca init web"]);
     }
+
     node.orca(&["teardown"]).exited(2).says(&["orca rm PROJECT/"]);
     let json = node.orca(&["teardown", "--json"]).exited(2);
     let error: Value = serde_json::from_str(json.stderr.trim()).unwrap_or_else(|error| panic!("{error}: {json}"));
     assert_eq!(error["error"]["code"], "input", "{error}");
+
     for arguments in
         [&["set", "KEY", "hunter2"][..], &["set", "KEY=hunter2"], &["set", "hunter2!"], &["import", "KEY=hunter2"]]
     {
@@ -702,31 +803,39 @@ fn what_other_tools_are_given_is_told_what_it_is_here() {
 }
 
 #[test]
-fn up_that_is_interrupted_before_all_serves_does_not_say_that_it_goes_on() {
+fn an_interrupted_up_does_not_claim_that_the_deploy_continues() {
     let node = Node::prepare(Setup::default());
-    let (data, proxy, control) = (node.data_dir(), node.proxy().to_string(), node.control().to_string());
-    let never = "readiness = { path = \"/trap\", interval_secs = 1 }\n";
-    let (file, data) = (node.write(&probe("web", never)), data.to_str().unwrap());
+    let data = node.data_dir();
+    let proxy = node.proxy().to_string();
+    let control = node.control().to_string();
+    let failing_probe = "readiness = { path = \"/trap\", interval_secs = 1 }\n";
+    let file = node.write(&probe("web", failing_probe));
+    let data = data.to_str().unwrap();
     let server = ["--data-dir", data, "--http", &proxy, "--listen", &control];
     let up = node.start_orca(&[&["up", file.to_str().unwrap(), "--json"], &server[..]].concat());
     wait_until("the deploy", UP_MAX, || up.stdout().contains("\"progress\""));
+
     signal(up.id(), "INT");
-    let ended = up.end().exited(130);
-    let last = ended.json_lines().pop().unwrap();
-    assert_eq!((&last["type"], &last["outcome"]), (&"result".into(), &"interrupted".into()), "{ended}");
-    assert!(!ended.stderr.contains("continues in the background"), "{ended}");
+    let output = up.end().exited(130);
+    let last = output.json_lines().pop().unwrap();
+    assert_eq!((&last["type"], &last["outcome"]), (&"result".into(), &"interrupted".into()), "{output}");
+    assert!(!output.stderr.contains("continues in the background"), "{output}");
 }
 
 #[test]
-fn up_says_at_once_that_containers_need_docker() {
-    let nowhere = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
-    let node = Node::prepare(Setup { env: vec![nowhere], ..Setup::default() });
-    let (data, proxy, control) = (node.data_dir(), node.proxy().to_string(), node.control().to_string());
+fn up_reports_immediately_that_containers_need_docker() {
+    let missing_engine = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
+    let node = Node::prepare(Setup { env: vec![missing_engine], ..Setup::default() });
+    let data = node.data_dir();
+    let proxy = node.proxy().to_string();
+    let control = node.control().to_string();
     let file = node.write(&format!("{}{}", container("web", "1", ""), probe("wasm", "")));
-    let (file, data) = (file.to_str().unwrap(), data.to_str().unwrap());
+    let file = file.to_str().unwrap();
+    let data = data.to_str().unwrap();
     let refused = node.orca(&["up", file, "--data-dir", data, "--http", &proxy, "--listen", &control]).exited(1);
     eprintln!("{refused}");
     assert!(refused.took < UP_MAX, "{refused}");
+
     let container = format!("{} is a container", node.name("web"));
     refused.says(&[
         "no Docker engine is reachable",
@@ -737,49 +846,50 @@ fn up_says_at_once_that_containers_need_docker() {
 }
 
 #[test]
-fn the_doctor_asks_for_the_engine_that_a_server_would_use() {
-    let nowhere = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
-    let node = Node::prepare(Setup { env: vec![nowhere], ..Setup::default() });
+fn the_doctor_checks_the_engine_that_a_server_would_use() {
+    let missing_engine = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
+    let node = Node::prepare(Setup { env: vec![missing_engine], ..Setup::default() });
     let found = node.orca(&["doctor"]).exited(1);
     assert!(found.stdout.contains("/nonexistent/docker.sock"), "{found}");
 }
 
 #[test]
-fn a_machine_that_runs_modules_is_well_without_docker() {
-    let nowhere = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
-    let node = Node::with(Setup { env: vec![nowhere], ..Setup::default() });
+fn a_machine_that_runs_only_modules_is_healthy_without_docker() {
+    let missing_engine = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
+    let node = Node::with(Setup { env: vec![missing_engine], ..Setup::default() });
     node.deploy(&probe("web", "")).succeeded();
-    let well = node.orca(&["doctor"]);
-    assert!(well.stdout.contains("– docker  no Docker engine answers; modules run without one"), "{well}");
-    assert!(!well.stdout.contains("docker  no Docker engine answers, but containers"), "{well}");
-    well.succeeded();
+    let healthy = node.orca(&["doctor"]);
+    assert!(healthy.stdout.contains("– docker  no Docker engine answers; modules run without one"), "{healthy}");
+    assert!(!healthy.stdout.contains("docker  no Docker engine answers, but containers"), "{healthy}");
+    healthy.succeeded();
     node.deploy_with(&container("box", "1", ""), &["--detach"]).succeeded();
-    let ill = node.orca(&["doctor"]).exited(1);
-    assert!(ill.stdout.contains("docker  no Docker engine answers, but containers need one"), "{ill}");
+    let unhealthy = node.orca(&["doctor"]).exited(1);
+    assert!(unhealthy.stdout.contains("docker  no Docker engine answers, but containers need one"), "{unhealthy}");
 }
 
 #[test]
-fn a_deploy_that_failed_fails_again_and_says_first_what_the_rest_follows_from() {
+fn a_failed_deploy_fails_again_and_reports_the_root_cause_first() {
     let node = Node::start();
-    let late = "[service.deploy]\nready_timeout_secs = 2\n";
+    let short_timeout = "[service.deploy]\nready_timeout_secs = 2\n";
     let services = format!(
         "{}{}",
-        probe("api", &format!("depends_on = [\"db\"]\n{late}")),
-        probe("db", &format!("readiness = {{ path = \"/trap\", interval_secs = 1 }}\n{late}")),
+        probe("api", &format!("depends_on = [\"db\"]\n{short_timeout}")),
+        probe("db", &format!("readiness = {{ path = \"/trap\", interval_secs = 1 }}\n{short_timeout}")),
     );
-    let (api, db) = (node.name("api"), node.name("db"));
+    let api = node.name("api");
+    let db = node.name("db");
     let failed = node.deploy(&services).exited(8);
     eprintln!("{failed}");
     let failed = failed.says(&[&format!("{db}: failed: "), &format!("{api}: failed: "), "exit code 8"]);
-    let at = |name: &str| failed.stderr.find(&format!("error: {name} ")).unwrap_or_else(|| panic!("{name}: {failed}"));
-    assert!(at(&db) < at(&api), "{failed}");
+    assert!(error_position(&failed, &db) < error_position(&failed, &api), "{failed}");
+
     // Nothing has changed, and nothing serves.
     let again = node.deploy(&services).exited(8);
     eprintln!("{again}");
     again.says(&[&format!("error: {db} "), &format!("error: {api} ")]);
     let result = node.deploy_with(&services, &["--json"]).exited(8).json_lines().pop().unwrap();
     assert_eq!(result["exit_code"], 8, "{result}");
-    assert!(result["services"].as_array().unwrap().iter().all(|one| one["error"].is_object()), "{result}");
+    assert!(result["services"].as_array().unwrap().iter().all(|service| service["error"].is_object()), "{result}");
 
     // A stopped service is in its desired state, and the output notes that it is not running.
     node.orca(&["stop", &db]).succeeded();
@@ -787,8 +897,12 @@ fn a_deploy_that_failed_fails_again_and_says_first_what_the_rest_follows_from() 
     assert!(stopped.stdout.contains("The service is stopped"), "{stopped}");
 }
 
+fn error_position(failed: &Ran, name: &str) -> usize {
+    failed.stderr.find(&format!("error: {name} ")).unwrap_or_else(|| panic!("{name}: {failed}"))
+}
+
 #[test]
-fn a_replica_that_nobody_has_is_not_found() {
+fn logs_of_an_unknown_replica_are_not_found() {
     let node = Node::start();
     node.deploy(&probe("web", "")).succeeded();
     for arguments in [&["logs"][..], &["logs", "-f"]] {
@@ -798,15 +912,15 @@ fn a_replica_that_nobody_has_is_not_found() {
 }
 
 #[test]
-fn a_context_that_does_not_work_takes_no_place() {
-    fn add(node: &Node, name: &str, token: &str, more: &[&str]) -> Ran {
+fn an_invalid_context_is_not_saved() {
+    fn add(node: &Node, name: &str, token: &str, extra: &[&str]) -> Ran {
         let address = node.control().to_string();
-        node.orca_with_input(&[&["context", "add", name, "--address", &address], more].concat(), token)
+        node.orca_with_input(&[&["context", "add", name, "--address", &address], extra].concat(), token)
     }
     let mut node = Node::start();
     let other = Node::start();
-    let create = |name: &str| node.json(&["token", "create", name, "--role", "viewer"]);
-    let (good, revoked) = (create("good"), create("revoked"));
+    let good = create_viewer_token(&node, "good");
+    let revoked = create_viewer_token(&node, "revoked");
     node.orca(&["token", "revoke", revoked["id"].as_str().unwrap()]).succeeded();
     let [good, revoked] = [&good, &revoked].map(|created| created["token"].as_str().unwrap());
 
@@ -815,22 +929,29 @@ fn a_context_that_does_not_work_takes_no_place() {
     add(&node, "prod", revoked, &["--replace"]).exited(4).says(&["`prod` was not added"]);
     add(&node, "strange", other.token(), &[]).exited(10).says(&["cannot be trusted", "`strange` was not added"]);
     node.orca(&["status"]).succeeded();
-    let listed = |node: &Node| {
-        let contexts = node.json(&["context", "list"])["contexts"].as_array().unwrap().clone();
-        let shown = |one: &Value| format!("{} {}", one["name"].as_str().unwrap(), one["current"]);
-        contexts.iter().map(shown).collect::<Vec<_>>().join(", ")
-    };
-    assert_eq!(listed(&node), "n1 false, prod true");
+    assert_eq!(list_contexts(&node), "n1 false, prod true");
+
     // A server that is down may come back.
     node.terminate();
     add(&node, "later", good, &[]).succeeded().says(&["`later` was added, but", "orca context use later"]);
-    assert_eq!(listed(&node), "later false, n1 false, prod true");
+    assert_eq!(list_contexts(&node), "later false, n1 false, prod true");
+}
+
+fn create_viewer_token(node: &Node, name: &str) -> Value {
+    node.json(&["token", "create", name, "--role", "viewer"])
+}
+
+fn list_contexts(node: &Node) -> String {
+    let contexts = node.json(&["context", "list"])["contexts"].as_array().unwrap().clone();
+    let describe = |context: &Value| format!("{} {}", context["name"].as_str().unwrap(), context["current"]);
+    contexts.iter().map(describe).collect::<Vec<_>>().join(", ")
 }
 
 #[test]
-fn what_is_not_in_the_files_and_stays_is_named() {
+fn services_that_are_missing_from_the_files_are_reported_and_kept() {
     let node = Node::start();
-    let (web, old) = (node.name("web"), node.name("old"));
+    let web = node.name("web");
+    let old = node.name("old");
     node.deploy(&format!("{}{}", probe("web", ""), probe("old", ""))).succeeded();
     let file = node.write(&probe("web", ""));
     let file = file.to_str().unwrap();
@@ -841,9 +962,10 @@ fn what_is_not_in_the_files_and_stays_is_named() {
     let unlisted = serde_json::json!([old]);
     assert_eq!(node.json(&["plan", "-f", file])["unlisted"], unlisted);
     assert_eq!(node.json_lines(&["deploy", "-f", file])[0]["unlisted"], unlisted);
+
     // Selecting services from the files implies nothing about the others, and removed services do not remain.
-    let picked = node.orca(&["plan", "-f", file, &web]).succeeded();
-    assert!(!picked.stderr.contains("not in the files"), "{picked}");
+    let selected = node.orca(&["plan", "-f", file, &web]).succeeded();
+    assert!(!selected.stderr.contains("not in the files"), "{selected}");
     let pruned = node.orca(&["plan", "-f", file, "--prune"]).succeeded();
     assert!(!pruned.stderr.contains("left unchanged") && pruned.stdout.contains(&format!("- {old}")), "{pruned}");
 }

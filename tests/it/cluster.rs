@@ -5,7 +5,7 @@ use orca_test_bed::Init;
 use crate::support::{Cluster, Load, Rates, WAIT_TIMEOUT, container, requires_machines, wait_until};
 
 #[test]
-fn a_service_is_installed_started_by_systemd_and_comes_back_when_it_is_killed() {
+fn systemd_starts_an_installed_server_and_restarts_it_after_a_kill() {
     requires_machines!();
     let machines = Cluster::machines(1, Init::Systemd);
     machines.run(1, &["sh", "-c", "orca install-service && systemctl start orca"]).succeeded();
@@ -19,14 +19,20 @@ fn a_service_is_installed_started_by_systemd_and_comes_back_when_it_is_killed() 
 
     let load = Load::start(machines.target(1, "web"), Rates::across_nodes());
     load.go_on(100);
-    let ids = |machines: &Cluster| machines.run(1, &["docker", "ps", "--quiet"]).succeeded().stdout;
-    let before = ids(&machines);
-    let restarts = || {
-        let shown = machines.run(1, &["systemctl", "show", "--value", "--property=NRestarts", "orca"]).succeeded();
-        shown.stdout.trim().parse::<u32>().unwrap()
-    };
+    let before = running_container_ids(&machines);
     machines.run(1, &["systemctl", "kill", "--signal=KILL", "orca"]).succeeded();
-    wait_until("a start after a kill", WAIT_TIMEOUT, || restarts() == 1 && machines.machine(1).is_healthy());
+    wait_until("a start after a kill", WAIT_TIMEOUT, || {
+        restart_count(&machines) == 1 && machines.machine(1).is_healthy()
+    });
     drop(load);
-    assert_eq!(ids(&machines), before, "containers are Docker's");
+    assert_eq!(running_container_ids(&machines), before, "the containers keep running");
+}
+
+fn restart_count(machines: &Cluster) -> u32 {
+    let shown = machines.run(1, &["systemctl", "show", "--value", "--property=NRestarts", "orca"]).succeeded();
+    shown.stdout.trim().parse::<u32>().unwrap()
+}
+
+fn running_container_ids(machines: &Cluster) -> String {
+    machines.run(1, &["docker", "ps", "--quiet"]).succeeded().stdout
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::support::{Node, Running, WAIT_TIMEOUT, container, container_ids, docker, requires_docker, wait_until};
 
 /// The engine's inspect data for a service's only container.
-fn inspected(node: &Node, service: &str) -> Value {
+fn inspect_container(node: &Node, service: &str) -> Value {
     let ids = container_ids(node, service);
     assert_eq!(ids.len(), 1, "{service} has one container");
     let all: Value = serde_json::from_str(&docker(&["inspect", &ids[0]])).unwrap();
@@ -19,7 +19,7 @@ fn inspected(node: &Node, service: &str) -> Value {
 }
 
 #[test]
-fn a_container_is_made_as_its_keys_say_with_the_files_beside_it() {
+fn a_container_is_created_with_its_options_and_the_files_next_to_its_service_file() {
     requires_docker!();
     let node = Node::start();
     node.orca_with_input(&["secrets", "set", "KEY", "--project", node.project()], "s3cret").succeeded();
@@ -50,10 +50,9 @@ mode = "0400"
 owner = "1000"
 "#;
     let file = node.write(&container("api", "1", options));
-    let beside = |name: &str, text: &str| fs::write(file.with_file_name(name), text).unwrap();
-    beside(".env", "GREETING=hello\n");
-    beside("app.env", "# of the app\nSHADOWED=there\nFROM_FILE='a b'\n");
-    beside("app.conf", "listen 80;\n");
+    write_sibling(&file, ".env", "GREETING=hello\n");
+    write_sibling(&file, "app.env", "# of the app\nSHADOWED=there\nFROM_FILE='a b'\n");
+    write_sibling(&file, "app.conf", "listen 80;\n");
     let deploy = ["deploy", "-y", "-f", file.to_str().unwrap()];
     node.orca(&deploy).succeeded();
 
@@ -63,8 +62,10 @@ owner = "1000"
     assert_eq!(node.text("api", "/file?/etc/app/app.conf"), "listen 80;\n");
     assert_eq!(node.text("api", "/file?/etc/app/key"), "key=s3cret $HOME ${HOME}");
     assert!(node.text("api", "/file?/etc/hosts").contains("192.0.2.9\tmail.example.com"));
-    let seen = inspected(&node, "api");
-    let (config, host) = (&seen["Config"], &seen["HostConfig"]);
+
+    let inspection = inspect_container(&node, "api");
+    let config = &inspection["Config"];
+    let host = &inspection["HostConfig"];
     let expected = json!({
         "Entrypoint": ["/orca-test-app"], "User": "1000:1000", "WorkingDir": "/tmp", "Hostname": "api.example.com",
         "StopSignal": "SIGINT",
@@ -73,6 +74,7 @@ owner = "1000"
         assert_eq!(config[key], *value, "{key}");
     }
     assert_eq!(config["Labels"]["com.example.team"], "shop");
+
     let expected = json!({
         "ReadonlyRootfs": true, "ShmSize": 32 << 20, "CapAdd": ["CAP_CHOWN"], "CapDrop": ["ALL"],
         "Tmpfs": { "/run": "", "/scratch": "size=1m" },
@@ -88,13 +90,17 @@ owner = "1000"
     let before = container_ids(&node, "api");
     node.orca(&deploy).succeeded();
     assert_eq!(container_ids(&node, "api"), before);
-    beside("app.conf", "listen 81;\n");
+    write_sibling(&file, "app.conf", "listen 81;\n");
     node.orca(&deploy).succeeded();
     assert_eq!(node.text("api", "/file?/etc/app/app.conf"), "listen 81;\n");
 
     // A value that looks like a secret is not stored in readable form.
-    beside("app.env", "API_TOKEN=abc\n");
+    write_sibling(&file, "app.env", "API_TOKEN=abc\n");
     node.orca(&deploy).exited(2).says(&["API_TOKEN", "orca secrets import ./app.env"]);
+}
+
+fn write_sibling(file: &Path, name: &str, text: &str) {
+    fs::write(file.with_file_name(name), text).unwrap();
 }
 
 #[test]
@@ -103,6 +109,7 @@ fn services_share_a_volume_and_are_reached_by_both_spellings() {
     let node = Node::start();
     let volume = "volume = { name = \"up_loads\", path = \"/data\" }";
     let services = [container("my_api", "1", volume), container("worker", "1", volume)].concat();
+
     // The second deploy adds a writer beside an unchanged one.
     node.deploy(&container("worker", "1", volume)).succeeded();
     node.deploy(&services.replace("my_api.test", "my-api.test")).succeeded();
@@ -111,6 +118,7 @@ fn services_share_a_volume_and_are_reached_by_both_spellings() {
     fs::write(&written, "a photo").unwrap();
     docker(&["cp", written.to_str().unwrap(), &format!("{}:/data/photo", api[0])]);
     assert_eq!(node.text("worker", "/file?/data/photo"), "a photo");
+
     for name in ["my_api", "my-api"] {
         let fetch =
             ["exec", &node.name("worker"), "--", "/orca-test-app", "fetch", &format!("{name}:8080"), "/version"];
@@ -124,30 +132,32 @@ fn services_share_a_volume_and_are_reached_by_both_spellings() {
     assert_eq!(node.text("worker", "/file?/data/photo"), "a photo");
     let projects = node.orca(&["ls"]).succeeded();
     assert!(projects.stdout.contains(node.project()) && projects.stdout.contains("1/1 ready"), "{projects}");
+
     node.orca(&["down", node.project(), "--volumes", "-y"]).succeeded();
     let left = docker(&["volume", "ls", "--quiet", "--filter", &format!("name=orca-{}.", node.project())]);
     assert_eq!(left, "", "`down --volumes` removes them");
 }
 
 #[test]
-fn a_port_of_this_machine_leads_to_a_service() {
+fn proxy_forwards_a_local_port_to_a_service() {
     requires_docker!();
     let node = Node::start();
     node.deploy(&container("db", "1", "")).succeeded();
     let proxy = node.start_orca(&["proxy", &node.name("db"), "0:8080", "--json"]);
     let mut address = String::new();
     wait_until("the proxy's address", WAIT_TIMEOUT, || {
-        let said = proxy.stdout();
-        let line = said.lines().find_map(|line| serde_json::from_str::<Value>(line).ok());
+        let stdout = proxy.stdout();
+        let line = stdout.lines().find_map(|line| serde_json::from_str::<Value>(line).ok());
         address = line.and_then(|line| Some(line["address"].as_str()?.to_owned())).unwrap_or_default();
         !address.is_empty()
     });
+
     for _ in 0..3 {
         let mut stream = TcpStream::connect(&address).unwrap();
         stream.write_all(b"GET /version HTTP/1.0\r\nhost: x\r\n\r\n").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert!(answer.ends_with("1\n"), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.ends_with("1\n"), "{response}");
     }
     drop(proxy);
     node.orca(&["proxy", &node.name("none"), "5432"]).exited(5);
@@ -162,7 +172,6 @@ fn a_compose_file_is_deployed_with_its_secrets_and_one_confirmation() {
         "image: a\n    scale: 0\n    environment: {API_KEY: hidden-value}\n    sysctls: [net.core.somaxconn=512]";
     fs::write(&file, format!("name: {}\nservices:\n  api:\n    {service}\n", node.project())).unwrap();
     let file = file.to_str().unwrap();
-    let stored = || node.orca(&["secrets", "list", "--project", node.project()]).succeeded().stdout.contains("API_KEY");
 
     let plan = node.orca(&["plan", "-f", file]).succeeded();
     assert!(!plan.to_string().contains("hidden-value"), "{plan}");
@@ -173,32 +182,31 @@ fn a_compose_file_is_deployed_with_its_secrets_and_one_confirmation() {
     deployer.env("ORCA_ADDRESS", node.control().to_string()).args(["deploy", "-y", "--detach", "-f", file]);
     let refused = Running::start(deployer, b"").end();
     assert!(refused.code != 0 && refused.stderr.contains("admin"), "{refused}");
-    assert!(!stored());
+    assert!(!is_api_key_stored(&node));
+
     node.orca(&["deploy", "-y", "--detach", "-f", file]).succeeded();
-    assert!(stored());
+    assert!(is_api_key_stored(&node));
     node.orca(&["deploy", "--detach", "-f", file]).succeeded().says(&["--update-secrets"]);
+}
+
+fn is_api_key_stored(node: &Node) -> bool {
+    node.orca(&["secrets", "list", "--project", node.project()]).succeeded().stdout.contains("API_KEY")
 }
 
 #[test]
 fn a_compose_project_starts_with_its_data_its_files_and_its_host_access() {
     requires_docker!();
     let node = Node::start();
-    let write = |name: &str, text: &str| {
-        let path = node.directory().join(name);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(&path, text).unwrap();
-        path
-    };
     // Under this prefix, the node removes the volume and the container when the test ends.
     let old = format!("orca-{}-old", node.project());
     let old_directory =
         docker(&["volume", "inspect", "--format", "{{.Mountpoint}}", &docker(&["volume", "create", &old])]);
     fs::write(Path::new(&old_directory).join("rows"), "old rows").unwrap();
-    let photo = write("uploads/photo", "an outdated photo");
+    let photo = write_project_file(&node, "uploads/photo", "an outdated photo");
     fs::set_permissions(&photo, fs::Permissions::from_mode(0o604)).unwrap();
     std::os::unix::fs::chown(&photo, Some(1234), Some(5678)).unwrap();
     symlink("photo", photo.with_file_name("link")).unwrap();
-    write("conf/app.conf", "listen 80;");
+    write_project_file(&node, "conf/app.conf", "listen 80;");
     let host = tempfile::tempdir().unwrap();
     let created = host.path().join("new/directory");
     let text = format!(
@@ -220,7 +228,7 @@ services:
         node.project(),
         created.display()
     );
-    let file = write("compose.yaml", &text);
+    let file = write_project_file(&node, "compose.yaml", &text);
     let deploy = ["deploy", "-y", "-f", file.to_str().unwrap()];
 
     docker(&[
@@ -235,8 +243,9 @@ services:
         "orca-test/app:1",
     ]);
     node.orca(&deploy).exited(1).says(&["Copying", "still uses", "docker compose stop"]);
+
     // The first volume was copied before the second one failed. The next deploy copies both.
-    write("uploads/photo", "a photo");
+    write_project_file(&node, "uploads/photo", "a photo");
     docker(&["rm", "--force", &old]);
     node.orca(&deploy).succeeded();
     for (path, content) in [
@@ -249,8 +258,10 @@ services:
         assert_eq!(node.text("api", &format!("/file?{path}")), content, "{path}");
     }
     assert!(created.is_dir());
-    let seen = inspected(&node, "api");
-    let uploads = seen["Mounts"].as_array().unwrap().iter().find(|mount| mount["Destination"] == "/uploads").unwrap();
+
+    let inspection = inspect_container(&node, "api");
+    let uploads =
+        inspection["Mounts"].as_array().unwrap().iter().find(|mount| mount["Destination"] == "/uploads").unwrap();
     let uploads = Path::new(uploads["Source"].as_str().unwrap());
     let copy = fs::metadata(uploads.join("photo")).unwrap();
     assert_eq!((copy.uid(), copy.gid(), copy.mode() & 0o777), (1234, 5678, 0o604));
@@ -260,9 +271,16 @@ services:
     });
 
     // Configuration follows the files, and data does not.
-    write("uploads/photo", "another photo");
-    write("conf/app.conf", "listen 81;");
+    write_project_file(&node, "uploads/photo", "another photo");
+    write_project_file(&node, "conf/app.conf", "listen 81;");
     node.orca(&deploy).succeeded();
     assert_eq!(node.text("api", "/file?/conf/app.conf"), "listen 81;");
     assert_eq!(node.text("api", "/file?/uploads/photo"), "a photo");
+}
+
+fn write_project_file(node: &Node, name: &str, text: &str) -> std::path::PathBuf {
+    let path = node.directory().join(name);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, text).unwrap();
+    path
 }

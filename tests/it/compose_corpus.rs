@@ -32,6 +32,7 @@ fn most_compose_files_pass_plan_unedited() {
     }
     files.sort();
     assert!(!files.is_empty(), "the corpus has no Compose files");
+
     let node = Node::start();
     let mut passed = 0;
     for file in &files {

@@ -34,69 +34,76 @@ fn wait_for_ready(node: &Node, service: &str, replicas: u64) -> Duration {
 }
 
 #[test]
-fn a_container_that_is_killed_from_outside_serves_again_in_a_moment() {
+fn a_container_that_is_killed_externally_is_restarted_promptly() {
     requires_docker!();
     let node = Node::start();
     node.deploy(&container("web", "1", "")).succeeded();
     let killed = container_ids(&node, "web");
     let before = started_at(&killed);
+
     let load = Load::start(node.target("web"), Rates { web_sockets: 0, ..Rates::default() });
     load.go_on(100);
-    let begun = Instant::now();
+    let start_time = Instant::now();
     docker(&["kill", &killed[0]]);
     wait_until("another start", WAIT_TIMEOUT, || {
         let now = container_ids(&node, "web");
         !now.is_empty() && (now != killed || started_at(&now) != before)
     });
+
     wait_for_ready(&node, "web", 1);
     load.go_on(200);
     let tally = load.stop();
+
     // The proxy holds requests for a moment when a service has no replica, so that none may fail at all.
-    let slowest = tally.records.iter().filter(|record| record.is_good()).map(|r| r.ended - r.begun).max().unwrap();
-    let failing = tally.failures().map(|record| record.ended - begun).max().unwrap_or_default();
+    let slowest =
+        tally.records.iter().filter(|record| record.is_good()).map(|record| record.ended - record.begun).max().unwrap();
+    let failing = tally.failures().map(|record| record.ended - start_time).max().unwrap_or_default();
     eprintln!("{} failed, the last {failing:.1?} after the kill; the longest wait was {slowest:.1?}", tally.failed());
     assert!(failing < SERVES_AGAIN_MAX && slowest < SERVES_AGAIN_MAX, "{tally}");
+
     let status = node.status("web");
     assert_eq!(status["replicas"][0]["last_exit"]["code"], 137, "{status}");
     let events = node.orca(&["events", &node.name("web")]).succeeded().stdout;
     assert!(events.contains("exited with code 137"), "{events}");
 }
 
-/// Stops the server with `end` and restarts it while three containers serve.
-fn restart_under_load(end: impl FnOnce(&mut Node)) {
+/// Stops the server with `stop_server` and restarts it while three containers serve.
+fn restart_under_load(stop_server: impl FnOnce(&mut Node)) {
     let mut node = Node::start();
     let web = container("web", "1", "replicas = 2");
     node.deploy(&format!("{web}{}", container("other", "2", ""))).succeeded();
     let ids = [container_ids(&node, "web"), container_ids(&node, "other")].concat();
     assert_eq!(ids.len(), 3);
+
     let started = started_at(&ids);
     let load = Load::start(node.target("web"), Rates::default());
     load.go_on(300);
 
-    let down = Instant::now();
-    end(&mut node);
-    let gone = Instant::now();
+    let stop_requested_at = Instant::now();
+    stop_server(&mut node);
+    let stopped_at = Instant::now();
     node.spawn();
-    let (back, _) = wait_for("the proxy to listen", LISTENS_AGAIN_MAX, || {
-        node.get("web", "/version").ok().map(|answer| (Instant::now(), answer))
+    let ((listening_at, first_response), _) = wait_for("the proxy to listen", LISTENS_AGAIN_MAX, || {
+        node.get("web", "/version").ok().map(|response| (Instant::now(), response))
     });
-    let (back, first_answer) = back;
     wait_until("health", WAIT_TIMEOUT, || node.is_healthy());
+
     wait_for_ready(&node, "web", 2);
     load.go_on(400);
     let tally = load.stop();
-    let last_bad = tally.failures().map(|record| record.begun).max().unwrap_or(down);
+    let last_failure = tally.failures().map(|record| record.begun).max().unwrap_or(stop_requested_at);
     eprintln!(
         "went in {:?}; listened {:?} after its start and answered {}; no failures {:?} after its start\n{tally}",
-        gone - down,
-        back - gone,
-        first_answer.status,
-        last_bad.saturating_duration_since(gone),
+        stopped_at - stop_requested_at,
+        listening_at - stopped_at,
+        first_response.status,
+        last_failure.saturating_duration_since(stopped_at),
     );
-    assert!(tally.failures().any(|record| record.is_refused()), "it was away: {tally}");
-    assert_eq!(first_answer.status, 200, "the first request that finds the listener is served: {first_answer:?}");
+    assert!(tally.failures().any(|record| record.is_refused()), "the server was down: {tally}");
+    assert_eq!(first_response.status, 200, "the first request that finds the listener is served: {first_response:?}");
+
     // Earlier connections died with the server, and a client notices that only on the next use.
-    let after = tally.records.iter().filter(|record| record.begun > back && record.connected > gone);
+    let after = tally.records.iter().filter(|record| record.begun > listening_at && record.connected > stopped_at);
     let bad: Vec<_> = after.filter(|record| !record.is_good()).collect();
     assert!(bad.is_empty(), "failed although the listener was back: {bad:?}");
 
@@ -104,10 +111,16 @@ fn restart_under_load(end: impl FnOnce(&mut Node)) {
         node.status("web")["state"] == "running" && node.status("other")["state"] == "running"
     });
     assert_eq!(started_at(&ids), started, "nothing was restarted");
-    assert_eq!([container_ids(&node, "web"), container_ids(&node, "other")].concat(), ids, "nothing was made anew");
+    assert_eq!(
+        [container_ids(&node, "web"), container_ids(&node, "other")].concat(),
+        ids,
+        "no container was recreated"
+    );
+
     for service in ["web", "other"] {
         assert_eq!(node.status(service)["replicas"][0]["restarts"], 0);
     }
+
     // An update replaces adopted replicas without loss, like any others.
     let load = Load::start(node.target("web"), Rates::default());
     node.deploy(&container("web", "2", "replicas = 2")).succeeded();
@@ -127,8 +140,8 @@ fn containers_outlive_a_server_that_is_killed_and_are_adopted() {
 fn containers_outlive_a_server_that_is_stopped_and_are_adopted() {
     requires_docker!();
     restart_under_load(|node| {
-        let took = node.terminate();
-        eprintln!("stopped in {took:?}");
+        let elapsed = node.terminate();
+        eprintln!("stopped in {elapsed:?}");
     });
 }
 
@@ -140,19 +153,22 @@ fn a_server_hands_over_to_its_successor_without_losing_a_request() {
     node.deploy(&format!("{web}{}", probe("wasm", ""))).succeeded();
     let ids = container_ids(&node, "web");
     let started = started_at(&ids);
+
     let loads = [Load::start(node.target("web"), Rates::default()), Load::start(node.target("wasm"), Rates::plain())];
     for _ in 0..2 {
         loads.iter().for_each(|load| load.go_on(200));
         let pid = node.pid();
-        let took = node.hand_over();
+        let elapsed = node.hand_over();
         assert_ne!(node.pid(), pid);
-        eprintln!("the predecessor ended {took:?} after its successor was started");
+        eprintln!("the predecessor ended {elapsed:?} after its successor was started");
     }
+
     loads.iter().for_each(|load| load.go_on(200));
     for tally in loads.map(Load::stop) {
         eprintln!("{tally}");
         assert_eq!(tally.failed(), 0, "{tally}");
     }
+
     wait_for_ready(&node, "web", 2);
     assert_eq!((container_ids(&node, "web"), started_at(&ids)), (ids, started), "nothing was restarted");
     node.deploy(&container("web", "2", "replicas = 2")).succeeded();
@@ -160,48 +176,51 @@ fn a_server_hands_over_to_its_successor_without_losing_a_request() {
 }
 
 #[test]
-fn a_replica_is_not_stopped_under_a_request_that_the_predecessor_has_given_it() {
+fn a_replica_is_not_stopped_during_a_request_from_the_predecessor() {
     requires_docker!();
     let mut node = Node::start();
     node.deploy(&container("web", "1", "")).succeeded();
     let proxy = node.proxy();
-    let asked = thread::spawn(move || request(proxy, "GET", "/slow?12000", &[("host", "web.test")], b""));
+    let slow_request = thread::spawn(move || request(proxy, "GET", "/slow?12000", &[("host", "web.test")], b""));
     wait_until("the request to be in flight", WAIT_TIMEOUT, || node.metric("orca_requests_in_flight", "web") == 1);
+
     let mut predecessor = node.succeed();
     node.deploy(&container("web", "2", "")).succeeded();
-    let answer = asked.join().unwrap().unwrap_or_else(|error| panic!("the request was cut: {error}"));
-    assert_eq!(answer.status, 200, "{}", answer.body);
+    let response = slow_request.join().unwrap().unwrap_or_else(|error| panic!("the request was cut: {error}"));
+    assert_eq!(response.status, 200, "{}", response.body);
+
     wait_for("the end of the predecessor", WAIT_TIMEOUT, || predecessor.try_wait().unwrap());
     assert_eq!(node.text("web", "/version").trim(), "2");
 }
 
 /// Starts an update of `web` to version 2 and returns midway: the new revision already serves, and an old replica
 /// drains for as long as it has a `/slow` request.
-fn update_to_its_middle(node: &Node, load: &Load) -> Running {
+fn start_update_until_draining(node: &Node, load: &Load) -> Running {
     wait_until("slow requests", WAIT_TIMEOUT, || node.metric("orca_requests_in_flight", "web") > 0);
     let deploying = node.start_deploy(&container("web", "2", ""), &[]);
     wait_until("the new version", WAIT_TIMEOUT, || load.so_far().bodies().contains_key("2"));
-    assert!(!node.status("web")["rollout"].is_null(), "the old one has requests");
+    assert!(!node.status("web")["rollout"].is_null(), "the old replica still has requests");
     deploying
 }
 
 #[test]
-fn a_rollout_with_a_handover_in_its_middle_is_counted_to_the_request() {
+fn a_rollout_that_spans_a_handover_counts_every_request() {
     requires_docker!();
     let mut node = Node::start();
     node.deploy(&container("web", "1", "")).succeeded();
     let load = Load::start(node.target("web"), Rates::default());
     let slow = Load::start(node.target("web").path("/slow?3000"), Rates { keep_alive: 4, close: 0, ..Rates::plain() });
     load.go_on(100);
-    let deploying = update_to_its_middle(&node, &load);
-    let took = node.hand_over();
+    let deploying = start_update_until_draining(&node, &load);
+    let elapsed = node.hand_over();
     deploying.end().succeeded();
     load.go_on(200);
     let mut tally = load.stop();
     tally.records.extend(slow.stop().records);
-    eprintln!("the predecessor ended {took:?} after its successor was started\n{tally}");
+    eprintln!("the predecessor ended {elapsed:?} after its successor was started\n{tally}");
     assert_eq!(tally.failed(), 0, "{tally}");
     assert_exact(&node, "web", &tally);
+
     let receipt = node.last_receipt("web");
     for window in ["before", "during", "after"] {
         assert!(receipt[window].get("at_least").is_none(), "no proxy has lost anything: {receipt}");
@@ -209,24 +228,24 @@ fn a_rollout_with_a_handover_in_its_middle_is_counted_to_the_request() {
 }
 
 #[test]
-fn a_rollout_whose_predecessor_is_killed_says_that_there_may_have_been_more() {
+fn a_receipt_is_a_lower_bound_if_the_predecessor_is_killed() {
     requires_docker!();
     let mut node = Node::start();
     node.deploy(&container("web", "1", "")).succeeded();
     let load = Load::start(node.target("web"), Rates::plain());
     let slow = Load::start(node.target("web").path("/slow?10000"), Rates { keep_alive: 4, close: 0, ..Rates::plain() });
-    let deploying = update_to_its_middle(&node, &load);
+    let deploying = start_update_until_draining(&node, &load);
     let mut predecessor = node.succeed();
     predecessor.kill().unwrap();
     predecessor.wait().unwrap();
     deploying.end().succeeded();
     drop((load.stop(), slow.stop()));
     let receipt = node.last_receipt("web");
-    assert_eq!(receipt["during"]["at_least"], true, "what it counted last is lost: {receipt}");
+    assert_eq!(receipt["during"]["at_least"], true, "the last counts of the predecessor are lost: {receipt}");
 }
 
 #[test]
-fn a_server_that_cannot_go_on_takes_nothing_over() {
+fn a_successor_that_cannot_start_does_not_take_over() {
     let mut node = Node::start();
     node.deploy(&probe("web", "")).succeeded();
     let load = Load::start(node.target("web"), Rates::plain());
@@ -237,11 +256,11 @@ fn a_server_that_cannot_go_on_takes_nothing_over() {
     load.go_on(200);
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
-    assert!(node.is_running(), "the predecessor serves on");
+    assert!(node.is_running(), "the predecessor keeps running");
 }
 
 #[test]
-fn a_server_that_is_stopped_lets_requests_end() {
+fn a_stopping_server_lets_requests_finish() {
     let mut node = Node::start();
     node.deploy(&probe("web", "")).succeeded();
     let slow =
@@ -254,7 +273,7 @@ fn a_server_that_is_stopped_lets_requests_end() {
 }
 
 #[test]
-fn after_a_reboot_everything_comes_back() {
+fn all_services_recover_after_a_reboot() {
     requires_docker!();
     let mut node = Node::start();
     node.set_secret("GREETING", "still here");
@@ -262,17 +281,19 @@ fn after_a_reboot_everything_comes_back() {
     node.deploy(&format!("{web}{}", probe("wasm", ""))).succeeded();
     let before = container_ids(&node, "web");
     node.kill9();
+
     // Simulate a power cut: the containers are killed, and no engine event is observed.
     docker(&[&["kill"], before.iter().map(String::as_str).collect::<Vec<_>>().as_slice()].concat());
     assert_eq!(container_ids(&node, "web"), [""; 0]);
     node.boot();
-    let took = wait_for_ready(&node, "web", 2);
-    eprintln!("all back {took:?} after the server was healthy");
+    let elapsed = wait_for_ready(&node, "web", 2);
+    eprintln!("all back {elapsed:?} after the server was healthy");
     assert_eq!(node.text("web", "/env?GREETING"), "still here");
     assert_eq!(node.text("wasm", "/"), "probe\n");
     assert_eq!(container_ids(&node, "web").len(), 2);
+
     let all = docker(&["ps", "--all", "--quiet", "--filter", &format!("label=orca.service={}", node.name("web"))]);
-    assert_eq!(all.lines().count(), 2, "no remains of the old ones");
+    assert_eq!(all.lines().count(), 2, "the old containers were removed");
 }
 
 /// One requested change.
@@ -285,7 +306,7 @@ enum Write {
 
 /// A write and whether it was acknowledged. An unacknowledged write may or may not have been applied.
 #[derive(Debug, Clone)]
-struct Asked {
+struct WriteAttempt {
     write: Write,
     acknowledged: bool,
 }
@@ -315,16 +336,19 @@ impl Write {
 
 /// Asserts that every acknowledged write is present.
 #[track_caller]
-fn assert_kept(node: &Node, asked: &[Asked]) {
+fn assert_kept(node: &Node, attempts: &[WriteAttempt]) {
     let status = node.json(&["status"]);
     let services = status["services"].as_array().unwrap();
     let secrets = node.json(&["secrets", "list", "--project", node.project()]);
     let mut replicas_possible = vec![1];
-    for Asked { write, acknowledged } in asked {
+    for WriteAttempt { write, acknowledged } in attempts {
         match write {
             Write::Deploy { service } if *acknowledged => {
                 let name = node.name(service);
-                assert!(services.iter().any(|one| one["name"] == *name), "{service} is lost: {status}");
+                assert!(
+                    services.iter().any(|listed_service| listed_service["name"] == *name),
+                    "{service} is lost: {status}"
+                );
             }
             Write::Secret { name } if *acknowledged => {
                 let listed = secrets["secrets"].as_array().unwrap();
@@ -340,37 +364,37 @@ fn assert_kept(node: &Node, asked: &[Asked]) {
             }
         }
     }
-    let wanted = node.status("counter")["wanted"].as_u64().unwrap();
+
+    let desired = node.status("counter")["wanted"].as_u64().unwrap();
     assert!(
-        replicas_possible.contains(&wanted),
-        "{wanted} replicas, acknowledged or asked after: {replicas_possible:?}"
+        replicas_possible.contains(&desired),
+        "{desired} replicas, but the last acknowledged and later requested counts are: {replicas_possible:?}"
     );
 }
 
 #[test]
-fn what_was_acknowledged_outlives_kills_at_any_moment() {
+fn acknowledged_writes_survive_kills_at_any_moment() {
     let mut node = Node::start();
     node.deploy(&probe("counter", "")).succeeded();
-    let asked = Mutex::new(Vec::<Asked>::new());
-    let acknowledged = || asked.lock().unwrap().iter().filter(|asked| asked.acknowledged).count();
-    let begun = Instant::now();
+    let attempts = Mutex::new(Vec::<WriteAttempt>::new());
+    let acknowledged = || attempts.lock().unwrap().iter().filter(|attempt| attempt.acknowledged).count();
+    let start_time = Instant::now();
     for round in 0..KILLS {
         let killed = AtomicBool::new(false);
         let before = acknowledged();
         thread::scope(|scope| {
-            let (node, asked, killed) = (&node, &asked, &killed);
-            scope.spawn(move || {
+            scope.spawn(|| {
                 for number in 0.. {
                     if killed.load(Ordering::SeqCst) {
                         return;
                     }
                     let write = Write::choose(round, number);
-                    let mut command = write.start(node);
-                    wait_until("an answer", WAIT_TIMEOUT, || !command.is_running() || killed.load(Ordering::SeqCst));
+                    let mut command = write.start(&node);
+                    wait_until("a response", WAIT_TIMEOUT, || !command.is_running() || killed.load(Ordering::SeqCst));
                     // There is no need to wait for a command whose server is dead.
                     command.kill();
                     let acknowledged = command.end().code == 0;
-                    asked.lock().unwrap().push(Asked { write, acknowledged });
+                    attempts.lock().unwrap().push(WriteAttempt { write, acknowledged });
                 }
             });
             // Vary the timing: after a different number of acknowledged writes, in the middle of the next.
@@ -380,16 +404,22 @@ fn what_was_acknowledged_outlives_kills_at_any_moment() {
         });
         node.kill9();
         node.boot();
-        assert_kept(&node, &asked.lock().unwrap());
+        assert_kept(&node, &attempts.lock().unwrap());
     }
-    let asked = asked.into_inner().unwrap();
-    let lost = asked.iter().filter(|asked| !asked.acknowledged).count();
-    eprintln!("{KILLS} kills in {:.1?}: {} writes, {lost} of them unanswered", begun.elapsed(), asked.len());
-    assert!(lost > 0, "no kill met a write under way");
+
+    let attempts = attempts.into_inner().unwrap();
+    let unacknowledged = attempts.iter().filter(|attempt| !attempt.acknowledged).count();
+    eprintln!(
+        "{KILLS} kills in {:.1?}: {} writes, {unacknowledged} of them unanswered",
+        start_time.elapsed(),
+        attempts.len()
+    );
+    assert!(unacknowledged > 0, "no kill interrupted a write");
     wait_until("all services to run", WAIT_TIMEOUT, || {
         let status = node.json(&["status"]);
         status["services"].as_array().unwrap().iter().all(|service| service["state"] == "running")
     });
+
     // The cluster still works.
     node.deploy(&probe("counter", "replicas = 2\n[service.env]\nVERSION = \"new\"\n")).succeeded();
     assert_eq!(node.text("counter", "/version").trim(), "new");
@@ -401,22 +431,22 @@ const NO_SPACE: &str = "no space left on the control node's disk";
 /// A small file system for the data of a server.
 #[derive(Debug)]
 struct SmallDisk {
-    place: PathBuf,
+    mount_point: PathBuf,
 }
 
 impl SmallDisk {
     /// Returns `None` if mounting is not permitted.
-    fn mount(place: &Path, size: &str) -> Option<SmallDisk> {
-        fs::create_dir_all(place).unwrap();
+    fn mount(mount_point: &Path, size: &str) -> Option<SmallDisk> {
+        fs::create_dir_all(mount_point).unwrap();
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &format!("size={size},mode=755"), "orca-test"]).arg(place);
+        mount.args(["-t", "tmpfs", "-o", &format!("size={size},mode=755"), "orca-test"]).arg(mount_point);
         let mounted = mount.stderr(Stdio::null()).status().is_ok_and(|status| status.success());
-        mounted.then(|| SmallDisk { place: place.to_owned() })
+        mounted.then(|| SmallDisk { mount_point: mount_point.to_owned() })
     }
 
     /// Leaves no byte free.
     fn fill(&self) {
-        let mut file = fs::File::create(self.place.join("filler")).unwrap();
+        let mut file = fs::File::create(self.mount_point.join("filler")).unwrap();
         for size in [1 << 20, 1 << 12, 1] {
             let block = vec![b'x'; size];
             while file.write_all(&block).is_ok() {}
@@ -424,42 +454,44 @@ impl SmallDisk {
     }
 
     fn free(&self) {
-        fs::remove_file(self.place.join("filler")).unwrap();
+        fs::remove_file(self.mount_point.join("filler")).unwrap();
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         // Lazily: a server of a failed test may still have files open.
-        drop(Command::new("umount").arg("--lazy").arg(&self.place).status());
+        drop(Command::new("umount").arg("--lazy").arg(&self.mount_point).status());
     }
 }
 
 #[test]
 fn a_full_disk_is_named_and_loses_nothing() {
-    let place = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let Some(disk) = SmallDisk::mount(place.path(), "64m") else {
+    let mount_point = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let Some(disk) = SmallDisk::mount(mount_point.path(), "64m") else {
         orca_tests::docker::record_skip("mounting a file system requires root");
         return;
     };
-    let mut node = Node::with(Setup { data_dir: Some(place.path().join("data")), ..Setup::default() });
+    let mut node = Node::with(Setup { data_dir: Some(mount_point.path().join("data")), ..Setup::default() });
+
     node.deploy(&probe("web", "")).succeeded();
     node.set_secret("BEFORE", "before");
     let load = Load::start(node.target("web"), Rates::plain());
     load.go_on(100);
     disk.fill();
+
     // Space that the store has already allocated may hold a few more writes.
     let mut acknowledged = Vec::new();
     let mut numbers = 0..;
     let (refused, _) = wait_for("a write to be refused", WAIT_TIMEOUT, || {
         let name = format!("FULL{}", numbers.next().unwrap());
         let value = "v".repeat(8 << 10);
-        let ran = node.orca_with_input(&["secrets", "set", &name, "--project", node.project()], &value);
-        if ran.code == 0 {
+        let output = node.orca_with_input(&["secrets", "set", &name, "--project", node.project()], &value);
+        if output.code == 0 {
             acknowledged.push(name);
             return None;
         }
-        Some(ran)
+        Some(output)
     });
     eprintln!("{} more went in; then {refused}", acknowledged.len());
     refused.exited(1).says(&[NO_SPACE, "free some", "not acknowledged", "orca status"]);
@@ -469,6 +501,7 @@ fn a_full_disk_is_named_and_loses_nothing() {
     wait_until("writes to work again", WAIT_TIMEOUT, || {
         node.orca_with_input(&["secrets", "set", "AFTER", "--project", node.project()], "after").code == 0
     });
+
     let listed = node.orca(&["secrets", "list", "--json", "--project", node.project()]).succeeded().stdout;
     for name in acknowledged.iter().map(String::as_str).chain(["BEFORE", "AFTER"]) {
         assert!(listed.contains(name), "{name} is lost: {listed}");
@@ -476,7 +509,7 @@ fn a_full_disk_is_named_and_loses_nothing() {
     load.go_on(200);
     assert!(node.is_running(), "it needed no restart");
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "what runs does not need the disk: {tally}");
+    assert_eq!(tally.failed(), 0, "running services do not need the disk: {tally}");
 
     node.kill9();
     node.boot();
@@ -486,161 +519,192 @@ fn a_full_disk_is_named_and_loses_nothing() {
 
 /// Asserts that clients receive the reason why there is no control plane.
 #[track_caller]
-fn assert_told_why(node: &Node, parts: &[&str]) {
+fn assert_cause_reported(node: &Node, parts: &[&str]) {
     wait_until("the log to name the cause", WAIT_TIMEOUT, || parts.iter().all(|part| node.log().contains(part)));
     wait_until("the API to name the cause", WAIT_TIMEOUT, || {
-        let answer = request(node.control(), "GET", "/api/v1/health", &[], b"");
-        answer.is_ok_and(|answer| answer.status == 503 && parts.iter().all(|part| answer.body.contains(part)))
+        let response = request(node.control(), "GET", "/api/v1/health", &[], b"");
+        response.is_ok_and(|response| response.status == 503 && parts.iter().all(|part| response.body.contains(part)))
     });
+
     let status = wait_for("the command line to name the cause", WAIT_TIMEOUT, || {
         let status = node.orca(&["status"]);
         parts.iter().all(|part| status.stderr.contains(part)).then_some(status)
     });
     eprintln!("{}", status.0);
     status.0.exited(10);
-    assert!(node.orca(&["doctor"]).stdout.contains(parts[0]), "the doctor says it too");
+    assert!(node.orca(&["doctor"]).stdout.contains(parts[0]), "the doctor also reports the cause");
 }
 
-/// `spoil` kills the server and prevents the control plane from opening. Existing services are still served, and after
-/// `mend` everything works without a restart.
-fn without_control(node: &mut Node, spoil: impl FnOnce(&mut Node), said: &[&str], mend: impl FnOnce(&Node)) {
+/// `break_control_plane` kills the server and prevents the control plane from opening. Existing services are still
+/// served, and after `repair` everything works without a restart.
+fn check_without_control_plane(
+    node: &mut Node,
+    break_control_plane: impl FnOnce(&mut Node),
+    expected: &[&str],
+    repair: impl FnOnce(&Node),
+) {
     node.deploy(&probe("web", "")).succeeded();
-    spoil(node);
+    break_control_plane(node);
     node.spawn();
-    wait_until("what ran to be served", WAIT_TIMEOUT, || node.get("web", "/").is_ok_and(|answer| answer.status == 200));
+    wait_until("the existing service to be served", WAIT_TIMEOUT, || {
+        node.get("web", "/").is_ok_and(|response| response.status == 200)
+    });
+
     let load = Load::start(node.target("web"), Rates::plain());
-    assert_told_why(node, said);
+    assert_cause_reported(node, expected);
     load.go_on(100);
-    mend(node);
+    repair(node);
     wait_until("the control plane to open", WAIT_TIMEOUT, || node.is_healthy());
     assert!(node.is_running(), "it needed no restart");
+
     node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded();
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "what runs does not need the control plane: {tally}");
+    assert_eq!(tally.failed(), 0, "running services do not need the control plane: {tally}");
     assert_eq!(node.text("web", "/version").trim(), "2");
 }
 
 #[test]
-fn a_disk_that_is_full_at_boot_keeps_nothing_from_being_served() {
-    let place = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let Some(disk) = SmallDisk::mount(place.path(), "64m") else {
+fn services_are_served_although_the_disk_is_full_at_boot() {
+    let mount_point = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let Some(disk) = SmallDisk::mount(mount_point.path(), "64m") else {
         orca_tests::docker::record_skip("mounting a file system requires root");
         return;
     };
-    let mut node = Node::with(Setup { data_dir: Some(place.path().join("data")), ..Setup::default() });
+    let mut node = Node::with(Setup { data_dir: Some(mount_point.path().join("data")), ..Setup::default() });
+
     node.deploy(&probe("web", "")).succeeded();
     // Whether the store opens depends on its internal free space, so check both before and after the start.
-    let refused = |node: &Node| {
-        let mut numbers = 0..;
-        let set = |name: &str| node.orca_with_input(&["secrets", "set", name, "--project", node.project()], "v");
-        let refused = || Some(set(&format!("FULL{}", numbers.next()?))).filter(|ran| ran.stderr.contains(NO_SPACE));
-        let (ran, _) = wait_for("a write to be refused with the reason", WAIT_TIMEOUT, refused);
-        assert!(matches!(ran.code, 1 | 10), "{ran}");
-    };
     disk.fill();
-    refused(&node);
+    assert_write_refused(&node);
     node.kill9();
     node.spawn();
-    wait_until("what ran to be served", WAIT_TIMEOUT, || node.get("web", "/").is_ok_and(|answer| answer.status == 200));
+    wait_until("the existing service to be served", WAIT_TIMEOUT, || {
+        node.get("web", "/").is_ok_and(|response| response.status == 200)
+    });
+
     let load = Load::start(node.target("web"), Rates::plain());
-    refused(&node);
+    assert_write_refused(&node);
     load.go_on(100);
     disk.free();
     wait_until("writes to work again", WAIT_TIMEOUT, || {
         node.orca_with_input(&["secrets", "set", "AFTER", "--project", node.project()], "after").code == 0
     });
     assert!(node.is_running(), "it needed no restart");
+
     node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded();
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "what runs does not need the disk: {tally}");
+    assert_eq!(tally.failed(), 0, "running services do not need the disk: {tally}");
     assert_eq!(node.text("web", "/version").trim(), "2");
 }
 
+fn assert_write_refused(node: &Node) {
+    let mut numbers = 0..;
+    let (output, _) = wait_for("a write to be refused with the reason", WAIT_TIMEOUT, || {
+        let name = format!("FULL{}", numbers.next()?);
+        let output = node.orca_with_input(&["secrets", "set", &name, "--project", node.project()], "v");
+        output.stderr.contains(NO_SPACE).then_some(output)
+    });
+    assert!(matches!(output.code, 1 | 10), "{output}");
+}
+
 #[test]
-fn what_cannot_be_written_into_the_checkpoint_is_not_begun_before_it_can() {
+fn a_change_does_not_start_until_the_checkpoint_can_be_written() {
     let node = Node::start();
-    let version = |version: u32| probe("web", &format!("[service.env]\nVERSION = \"{version}\"\n"));
-    node.deploy(&version(1)).succeeded();
+    node.deploy(&web_service(1)).succeeded();
     // Blocks the path of the file that replaces the checkpoint.
-    let obstacle = node.data_dir().join("agent").join(format!("ledger.{}.new", node.pid()));
+    let blocking_directory = node.data_dir().join("agent").join(format!("ledger.{}.new", node.pid()));
+
     // That file exists briefly while the checkpoint is written.
-    wait_until("the ledger to be written", WAIT_TIMEOUT, || fs::create_dir(&obstacle).is_ok());
+    wait_until("the checkpoint to be written", WAIT_TIMEOUT, || fs::create_dir(&blocking_directory).is_ok());
     // Changes are appended to an existing checkpoint; a missing one has to be rewritten.
     fs::remove_file(node.data_dir().join("agent/ledger")).unwrap();
-    let deploying = node.start_deploy(&version(2), &[]);
-    wait_until("the ledger's trouble in the log", WAIT_TIMEOUT, || {
+    let deploying = node.start_deploy(&web_service(2), &[]);
+    wait_until("the checkpoint error in the log", WAIT_TIMEOUT, || {
         node.log().contains("cannot write the local state file")
     });
+
     let load = Load::start(node.target("web"), Rates::plain());
     load.go_on(300);
-    assert_eq!(node.text("web", "/version").trim(), "1", "who starts next would undo it");
-    fs::remove_dir(&obstacle).unwrap();
+    assert_eq!(node.text("web", "/version").trim(), "1", "the next server process would undo the change");
+    fs::remove_dir(&blocking_directory).unwrap();
     deploying.end().succeeded();
     assert_eq!(node.text("web", "/version").trim(), "2");
+
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
 }
 
+fn web_service(version: u32) -> String {
+    probe("web", &format!("[service.env]\nVERSION = \"{version}\"\n"))
+}
+
 #[test]
-fn a_store_that_is_damaged_or_away_keeps_nothing_from_being_served() {
+fn services_are_served_although_the_store_is_corrupt_or_missing() {
     let mut node = Node::start();
     let store = node.data_dir().join("raft");
-    let away = node.directory().join("away");
-    let take_away = |node: &mut Node| {
+    let moved_store = node.directory().join("away");
+    let move_store = |node: &mut Node| {
         node.kill9();
-        fs::rename(&store, &away).unwrap();
+        fs::rename(&store, &moved_store).unwrap();
     };
-    let put_back = |_: &Node| fs::rename(&away, &store).unwrap();
-    without_control(&mut node, take_away, &["raft is missing", "mount its disk"], put_back);
-    assert!(!node.data_dir().join("raft.founding").exists(), "no other cluster was founded");
+    let move_store_back = |_: &Node| fs::rename(&moved_store, &store).unwrap();
+    check_without_control_plane(&mut node, move_store, &["raft is missing", "mount its disk"], move_store_back);
+    assert!(!node.data_dir().join("raft.founding").exists(), "no other cluster was bootstrapped");
 
-    let (file, kept) = (store.join("raft.redb"), node.directory().join("kept"));
-    let damage = |node: &mut Node| {
+    let file = store.join("raft.redb");
+    let store_copy = node.directory().join("kept");
+    let corrupt_store = |node: &mut Node| {
         node.kill9();
-        fs::copy(&file, &kept).unwrap();
+        fs::copy(&file, &store_copy).unwrap();
         fs::write(&file, "not a store").unwrap();
     };
-    let restore = |_: &Node| fs::write(&file, fs::read(&kept).unwrap()).unwrap();
-    without_control(&mut node, damage, &["raft.redb is corrupt", "restore"], restore);
+    let restore = |_: &Node| fs::write(&file, fs::read(&store_copy).unwrap()).unwrap();
+    check_without_control_plane(&mut node, corrupt_store, &["raft.redb is corrupt", "restore"], restore);
 }
 
 #[test]
-fn an_unseal_key_that_is_missing_keeps_nothing_from_being_served() {
+fn services_are_served_although_the_unseal_key_is_missing() {
     let mut node = Node::start();
-    let (key, kept) = (node.unseal_key(), node.directory().join("kept.key"));
-    let lose = |node: &mut Node| {
+    let key = node.unseal_key();
+    let moved_key = node.directory().join("kept.key");
+    let move_key = |node: &mut Node| {
         node.kill9();
-        fs::rename(&key, &kept).unwrap();
+        fs::rename(&key, &moved_key).unwrap();
     };
-    let find = |_: &Node| {
+    let move_key_back = |_: &Node| {
         assert!(!key.exists(), "no new key is made for an old cluster");
-        fs::rename(&kept, &key).unwrap();
+        fs::rename(&moved_key, &key).unwrap();
     };
-    without_control(&mut node, lose, &["unseal key", "is missing", "restore it"], find);
+    check_without_control_plane(&mut node, move_key, &["unseal key", "is missing", "restore it"], move_key_back);
 }
 
 #[test]
-fn a_data_directory_that_is_away_is_not_taken_for_a_new_one() {
+fn a_missing_data_directory_is_not_mistaken_for_a_new_one() {
     let mut node = Node::start();
     node.deploy(&probe("web", "")).succeeded();
     node.terminate();
-    let (data, away) = (node.data_dir(), node.directory().join("away"));
-    fs::rename(&data, &away).unwrap();
+    let data = node.data_dir();
+    let moved_data = node.directory().join("away");
+    fs::rename(&data, &moved_data).unwrap();
+
     // The mount point of a missing disk.
     fs::create_dir(&data).unwrap();
     let refused = node.server_fails().exited(1);
     eprintln!("{refused}");
     let key = node.unseal_key();
     refused.says(&[data.to_str().unwrap(), key.to_str().unwrap(), "mount the disk", "move that key away"]);
-    assert!(!data.join("raft").exists() && !data.join("node").exists(), "nothing was founded");
+    assert!(!data.join("raft").exists() && !data.join("node").exists(), "no cluster was bootstrapped");
+
     fs::remove_dir_all(&data).unwrap();
-    fs::rename(&away, &data).unwrap();
+    fs::rename(&moved_data, &data).unwrap();
     node.boot();
-    wait_until("what ran to be served", WAIT_TIMEOUT, || node.get("web", "/").is_ok_and(|answer| answer.status == 200));
+    wait_until("the existing service to be served", WAIT_TIMEOUT, || {
+        node.get("web", "/").is_ok_and(|response| response.status == 200)
+    });
 }
 
 #[test]
-fn the_first_token_is_kept_for_its_owner_and_not_told_to_a_journal() {
+fn the_first_token_is_written_to_a_private_file_and_not_to_the_log() {
     let node = Node::start();
     assert_eq!(fs::metadata(node.token_file()).unwrap().permissions().mode() & 0o777, 0o600);
     // The server is already working when it prints the token's location.
@@ -652,7 +716,7 @@ fn the_first_token_is_kept_for_its_owner_and_not_told_to_a_journal() {
 }
 
 #[test]
-fn the_first_token_is_told_to_a_terminal() {
+fn the_first_token_is_printed_to_a_terminal() {
     let node = Node::prepare(Setup::default());
     let server = node.server_command();
     let words = std::iter::once(server.get_program()).chain(server.get_args());
@@ -661,15 +725,11 @@ fn the_first_token_is_told_to_a_terminal() {
     script.args(["--quiet", "--command", &format!("exec {}", words.join(" ")), "/dev/null"]);
     let mut terminal = Command::new("script");
     terminal.env_clear().envs(script.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let mut terminal = Running::start(
-        {
-            terminal.args(script.get_args());
-            terminal
-        },
-        b"",
-    );
+    terminal.args(script.get_args());
+    let mut terminal = Running::start(terminal, b"");
     wait_until("the token", WAIT_TIMEOUT, || terminal.stdout().contains("orca1."));
-    assert!(!node.token_file().exists(), "and is nowhere else");
+    assert!(!node.token_file().exists(), "the token is not also written to a file");
+
     // The server exits when it loses its terminal.
     terminal.kill();
     terminal.end();
@@ -677,19 +737,20 @@ fn the_first_token_is_told_to_a_terminal() {
 }
 
 #[test]
-fn a_server_that_is_told_twice_ends_at_once() {
+fn a_second_signal_stops_the_server_immediately() {
     let mut node = Node::start();
     node.deploy(&probe("web", "")).succeeded();
-    // Longer than a stop waits for requests.
+    // These requests take longer than a stopping server waits for them.
     let slow = Load::start(node.target("web").path("/sleep?20000"), Rates { keep_alive: 10, ..Rates::plain() });
     let ready = Load::start(node.target("web"), Rates::plain());
     ready.go_on(50);
     signal(node.pid(), "TERM");
     wait_until("the stop to begin", WAIT_TIMEOUT, || node.log().contains("stopping: waiting for requests"));
     assert!(node.is_running(), "it waits for the requests under way");
-    let took = node.terminate();
-    eprintln!("ended {took:?} after it was told again");
-    assert!(took < Duration::from_secs(5), "{took:?}");
+
+    let elapsed = node.terminate();
+    eprintln!("ended {elapsed:?} after it was told again");
+    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
     drop((slow.stop(), ready.stop()));
 }
 
@@ -698,11 +759,12 @@ fn a_wrong_unseal_key_is_refused() {
     let mut node = Node::start();
     node.set_secret("KEPT", "kept");
     node.deploy(&probe("web", "[service.env]\nKEPT = \"${secrets.KEPT}\"\n")).succeeded();
-    let stranger = Node::start();
+    let other_cluster = Node::start();
     node.terminate();
-    let right = fs::read(node.unseal_key()).unwrap();
+    let correct_key = fs::read(node.unseal_key()).unwrap();
     assert_eq!(fs::metadata(node.unseal_key()).unwrap().permissions().mode() & 0o777, 0o600);
-    fs::write(node.unseal_key(), fs::read(stranger.unseal_key()).unwrap()).unwrap();
+
+    fs::write(node.unseal_key(), fs::read(other_cluster.unseal_key()).unwrap()).unwrap();
     let refused = node.server_fails();
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
@@ -711,16 +773,17 @@ fn a_wrong_unseal_key_is_refused() {
     let refused = node.server_fails();
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
-    fs::write(node.unseal_key(), right).unwrap();
+
+    fs::write(node.unseal_key(), correct_key).unwrap();
     fs::set_permissions(node.unseal_key(), fs::Permissions::from_mode(0o600)).unwrap();
     node.boot();
     wait_until("the secret in its workload", WAIT_TIMEOUT, || {
-        node.get("web", "/env?KEPT").is_ok_and(|answer| answer.body == "kept")
+        node.get("web", "/env?KEPT").is_ok_and(|response| response.body == "kept")
     });
 }
 
 #[test]
-fn a_port_that_is_taken_is_named_and_nothing_is_founded() {
+fn a_port_in_use_is_reported_and_no_cluster_is_bootstrapped() {
     let node = Node::prepare(Setup::default());
     let taken = TcpListener::bind(node.proxy()).unwrap();
     let refused = node.server_fails();
@@ -756,14 +819,15 @@ fn two_servers_never_share_a_data_directory() {
 }
 
 #[test]
-fn without_an_engine_modules_run_and_containers_say_what_is_missing() {
-    let nowhere = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
-    let node = Node::with(Setup { env: vec![nowhere], ..Setup::default() });
+fn without_an_engine_modules_run_and_containers_report_the_missing_engine() {
+    let missing_engine = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
+    let node = Node::with(Setup { env: vec![missing_engine], ..Setup::default() });
     node.deploy(&probe("wasm", "")).succeeded();
     let refused = node.deploy(&container("web", "1", "[service.deploy]\nready_timeout_secs = 6\n"));
     eprintln!("{refused}");
-    let said = refused.exited(8).says(&["Docker", "/nonexistent/docker.sock", "apt-get install docker.io"]);
-    assert!(said.took < WAIT_TIMEOUT);
+    let output = refused.exited(8).says(&["Docker", "/nonexistent/docker.sock", "apt-get install docker.io"]);
+    assert!(output.took < WAIT_TIMEOUT);
+
     let why = node.orca(&["why", &node.name("web")]);
     eprintln!("{why}");
     assert!(why.stdout.contains("Docker"), "{why}");

@@ -23,7 +23,7 @@ const DATABASES: [Database; 2] =
     [Database { service: "shop/db", host: "web.test" }, Database { service: "shop/lite", host: "lite.test" }];
 /// The minimum share of operations that must complete, and of backups that must be point-in-time.
 const PERCENT_MIN: usize = 90;
-/// For the cluster to recover from an operation: a machine may have to boot, and PostgreSQL to replay its log.
+/// The time for the cluster to recover from an operation. A machine may have to boot, and PostgreSQL to replay its log.
 const RECOVERY_MAX: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,6 +53,7 @@ struct Backup {
     rows: BTreeSet<u64>,
 }
 
+/// The state of one seeded sequence of operations.
 struct Run {
     /// One for each of [`DATABASES`]. Declared first, so that they stop before the machines.
     writers: Vec<Clients>,
@@ -79,10 +80,9 @@ impl Operation {
 #[test]
 fn random_operations_lose_no_acknowledged_row_and_every_backup_restores() {
     requires_machines!();
-    let setting = |name: &str| std::env::var(name).ok().map(|value| value.parse::<usize>().unwrap());
-    let seed = setting("ORCA_TEST_SEED").unwrap_or(1);
-    let count = setting("ORCA_TEST_OPERATIONS").unwrap_or(Operation::ALL.len());
-    let begun = Instant::now();
+    let seed = number_from_env("ORCA_TEST_SEED").unwrap_or(1);
+    let count = number_from_env("ORCA_TEST_OPERATIONS").unwrap_or(Operation::ALL.len());
+    let start_time = Instant::now();
     let mut run = Run::start(seed as u64, count > Operation::ALL.len());
     let mut operations: Vec<Operation> = Operation::ALL.into_iter().cycle().take(count).collect();
     operations.shuffle(&mut run.rng);
@@ -91,10 +91,10 @@ fn random_operations_lose_no_acknowledged_row_and_every_backup_restores() {
     for (number, operation) in (1..).zip(operations) {
         let result = run.apply(operation);
         run.recover();
-        eprintln!("{:>7.1?} seed {seed}, {number} of {count}: {operation:?}", begun.elapsed());
+        eprintln!("{:>7.1?} seed {seed}, {number} of {count}: {operation:?}", start_time.elapsed());
         match result {
             Ok(()) => completed += 1,
-            Err(ran) => eprintln!("it did not complete: {ran}"),
+            Err(output) => eprintln!("it did not complete: {output}"),
         }
     }
 
@@ -102,16 +102,25 @@ fn random_operations_lose_no_acknowledged_row_and_every_backup_restores() {
     for (database, rows) in DATABASES.iter().zip(&acknowledged) {
         run.check_rows(*database, rows, "after the last operation");
     }
+
     for (id, backup) in &run.backups {
         let database = DATABASES[backup.database];
         run.orca(&["backup", "restore", database.service, "--snapshot", id]).succeeded();
         run.check_rows(database, &backup.rows, &format!("in backup {id}"));
     }
-    let (backups, exact) = (run.backups.len(), run.backups.values().filter(|it| it.is_point_in_time).count());
+
+    let backups = run.backups.len();
+    let point_in_time = run.backups.values().filter(|backup| backup.is_point_in_time).count();
     let rows: usize = acknowledged.iter().map(BTreeSet::len).sum();
-    eprintln!("{completed} of {count} operations completed, {rows} rows, {exact} of {backups} backups point-in-time");
+    eprintln!(
+        "{completed} of {count} operations completed, {rows} rows, {point_in_time} of {backups} backups point-in-time"
+    );
     assert!(completed * 100 >= count * PERCENT_MIN);
-    assert!(backups >= DATABASES.len() && exact * 100 >= backups * PERCENT_MIN);
+    assert!(backups >= DATABASES.len() && point_in_time * 100 >= backups * PERCENT_MIN);
+}
+
+fn number_from_env(name: &str) -> Option<usize> {
+    std::env::var(name).ok().map(|value| value.parse::<usize>().unwrap())
 }
 
 fn services(deploy: u32) -> String {
@@ -147,8 +156,8 @@ env = {{ DEPLOY = "{deploy}" }}
     )
 }
 
-fn completed(ran: Ran) -> Result<(), Ran> {
-    if ran.code == 0 { Ok(()) } else { Err(ran) }
+fn require_success(output: Ran) -> Result<(), Ran> {
+    if output.code == 0 { Ok(()) } else { Err(output) }
 }
 
 impl Run {
@@ -158,10 +167,12 @@ impl Run {
         let machines = Cluster::machines(3, Init::Systemd).without_min_healthy();
         machines.load_images(&["orca-test/postgres:15", "orca-test/ledger:1"]);
         NODES.into_iter().for_each(|node| machines.install(node, &[]));
+
         for node in NODES {
             let settings = format!("[backup]\nrepository = \"/srv/shared/backups\"\n{pause}");
             machines.write(node, &format!("{PROJECT}/cluster.toml"), settings);
         }
+
         let rng = StdRng::seed_from_u64(seed);
         let mut run = Run { writers: Vec::new(), machines, rng, deploys: 0, backups: BTreeMap::new() };
         run.machines.wait_for_voters(1, NODES.len());
@@ -172,6 +183,7 @@ impl Run {
             let write: Arc<Request> = Arc::new(move |node, id| http(node, 80, host, &format!("POST /entries/{id}")));
             run.writers.push(Clients::start(&addresses[..writers], &write));
         }
+
         run.recover();
         run
     }
@@ -179,31 +191,33 @@ impl Run {
     /// An operation may fail, but must lose nothing either way.
     fn apply(&mut self, operation: Operation) -> Result<(), Ran> {
         let service = DATABASES[self.rng.random_range(0..DATABASES.len())].service;
-        let home = self.node_of(service);
-        let other = (home + self.rng.random_range(0..2_u8)) % 3 + 1;
-        let (from, to) = (format!("n{home}"), format!("n{other}"));
+        let current_node = self.node_of(service);
+        let other_node = (current_node + self.rng.random_range(0..2_u8)) % 3 + 1;
+        let from = format!("n{current_node}");
+        let to = format!("n{other_node}");
+
         match operation {
-            Operation::Deploy => completed(self.deploy()),
-            Operation::Restart => completed(self.orca(&["restart", service])),
+            Operation::Deploy => require_success(self.deploy()),
+            Operation::Restart => require_success(self.orca(&["restart", service])),
             Operation::Rollback => {
                 // A service that was just created has no revision to return to.
-                completed(self.deploy())?;
-                completed(self.orca(&["rollback", service]))
+                require_success(self.deploy())?;
+                require_success(self.orca(&["rollback", service]))
             }
             Operation::DownAndUp => {
-                let down = completed(self.orca(&["down", "shop"]));
-                down.and(completed(self.deploy()))
+                let down = require_success(self.orca(&["down", "shop"]));
+                down.and(require_success(self.deploy()))
             }
             Operation::Drain => {
-                let drained = completed(self.orca(&["drain", &from, "--move-volumes"]));
+                let drained = require_success(self.orca(&["drain", &from, "--move-volumes"]));
                 self.orca(&["undrain", &from]).succeeded();
-                drained.map(|()| assert_ne!(self.node_of(service), home))
+                drained.map(|()| assert_ne!(self.node_of(service), current_node))
             }
-            Operation::Move => completed(self.orca(&["volume", "move", service, "--to", &to]))
-                .map(|()| assert_eq!(self.node_of(service), other)),
-            Operation::Backup => self.back_up(|run| completed(run.orca(&["backup", "create"]))),
+            Operation::Move => require_success(self.orca(&["volume", "move", service, "--to", &to]))
+                .map(|()| assert_eq!(self.node_of(service), other_node)),
+            Operation::Backup => self.back_up(|run| require_success(run.orca(&["backup", "create"]))),
             Operation::Kill => {
-                let victim = [home, other][self.rng.random_range(0..2_usize)];
+                let victim = [current_node, other_node][self.rng.random_range(0..2_usize)];
                 let interrupted: &[&str] = match self.rng.random_bool(0.5) {
                     true => &["volume", "move", service, "--to", &to],
                     false => &["backup", "create", service],
@@ -214,7 +228,7 @@ impl Run {
                 })
             }
             Operation::Reboot => {
-                let machine = self.machines.machine(home);
+                let machine = self.machines.machine(current_node);
                 machine.kill(Part::Machine).unwrap();
                 machine.restart().unwrap();
                 Ok(())
@@ -227,9 +241,8 @@ impl Run {
         let mut command = self.machines.machine(victim % 3 + 1).command("orca").unwrap();
         command.arg("-y").args(arguments);
         let mut running = Running::start(command, b"");
-        let written = |run: &Run| run.writers.iter().map(|writers| writers.results().acknowledged.len()).sum::<usize>();
-        let until = written(self) + self.rng.random_range(0..100_usize);
-        wait_until("more writes", RECOVERY_MAX, || written(self) >= until || !running.is_running());
+        let until = acknowledged_writes(self) + self.rng.random_range(0..100_usize);
+        wait_until("more writes", RECOVERY_MAX, || acknowledged_writes(self) >= until || !running.is_running());
         self.machines.run(victim, &["systemctl", "kill", "--signal=KILL", "orca"]).succeeded();
         running.end();
     }
@@ -269,12 +282,12 @@ impl Run {
     }
 
     #[track_caller]
-    fn check_rows(&self, database: Database, expected: &BTreeSet<u64>, place: &str) {
+    fn check_rows(&self, database: Database, expected: &BTreeSet<u64>, context: &str) {
         let body = http(self.machines.machine(1).address(), 80, database.host, "GET /entries")
-            .unwrap_or_else(|error| panic!("{} is inconsistent {place}: {error}", database.service));
+            .unwrap_or_else(|error| panic!("{} is inconsistent {context}: {error}", database.service));
         let stored: BTreeSet<u64> = body.split_whitespace().map(|id| id.parse().unwrap()).collect();
         let lost: Vec<&u64> = expected.difference(&stored).collect();
-        assert!(lost.is_empty(), "{} lacks acknowledged rows {place}: {lost:?}", database.service);
+        assert!(lost.is_empty(), "{} lacks acknowledged rows {context}: {lost:?}", database.service);
     }
 
     /// The machine that runs the service's replica.
@@ -285,13 +298,17 @@ impl Run {
     }
 
     fn json(&self, arguments: &[&str]) -> Value {
-        let ran = || self.orca(&[arguments, &["--json"]].concat());
+        let run = || self.orca(&[arguments, &["--json"]].concat());
         // There is no response during an election.
-        wait_for("a response", WAIT_TIMEOUT, || Some(ran()).filter(|ran| ran.code == 0)).0.json()
+        wait_for("a response", WAIT_TIMEOUT, || Some(run()).filter(|output| output.code == 0)).0.json()
     }
 
     #[track_caller]
     fn orca(&self, arguments: &[&str]) -> Ran {
         self.machines.orca(1, &[&["-y"], arguments].concat())
     }
+}
+
+fn acknowledged_writes(run: &Run) -> usize {
+    run.writers.iter().map(|writers| writers.results().acknowledged.len()).sum::<usize>()
 }

@@ -46,33 +46,40 @@ fn assert_settled(node: &Node, service: &str, replicas: u64, version: &str) {
 pub fn assert_exact(node: &Node, service: &str, tally: &Tally) {
     let sent = tally.sent() as u64;
     // The proxy's counters are reported with a short delay.
-    let counted = || node.metric("orca_requests_total", service);
-    wait_until(&format!("{sent} requests in /metrics"), WAIT_TIMEOUT, || counted() >= sent);
-    assert_eq!(counted(), sent, "counted by the proxy, sent by the clients: {tally}");
+    wait_until(&format!("{sent} requests in /metrics"), WAIT_TIMEOUT, || requests_total(node, service) >= sent);
+    assert_eq!(requests_total(node, service), sent, "counted by the proxy, sent by the clients: {tally}");
+
     let page = node.api("GET", "/metrics", "").body;
     for class in 1..=5 {
         let label = format!("service=\"{service}\",status=\"{class}xx\"");
         let line = page.lines().find(|line| line.starts_with("orca_requests_total") && line.contains(&label));
         let line = line.unwrap_or_else(|| panic!("nothing with {label} in {page}"));
-        let counted: usize = line.rsplit_once(' ').unwrap().1.parse().unwrap();
-        assert_eq!(counted, tally.statuses(class), "status {class}xx");
+        let class_total: usize = line.rsplit_once(' ').unwrap().1.parse().unwrap();
+        assert_eq!(class_total, tally.statuses(class), "status {class}xx");
     }
 
     let (receipt, _) = wait_for("the receipt's last window", AFTER_MAX, || {
         Some(node.last_receipt(service)).filter(|receipt| !receipt["after"].is_null())
     });
     let windows = ["before", "during", "after"].map(|window| &receipt[window]);
-    let of =
-        |field: &str| windows.map(|window| window[field].as_u64().unwrap_or_else(|| panic!("no {field} in {window}")));
-    assert_eq!(of("requests").iter().sum::<u64>(), sent, "before, during and after: {receipt}");
+    assert_eq!(window_values(windows, "requests").iter().sum::<u64>(), sent, "before, during and after: {receipt}");
     assert_eq!(
         (windows[0]["to"].clone(), windows[1]["to"].clone()),
         (windows[1]["from"].clone(), windows[2]["from"].clone())
     );
-    assert_eq!(of("cut").iter().sum::<u64>(), tally.cut_web_sockets() as u64, "{receipt}");
-    assert_eq!(of("errors").iter().sum::<u64>(), tally.statuses(5) as u64, "{receipt}");
-    assert!(of("requests")[1] > 0, "nothing was asked for during the rollout: {receipt}");
+    assert_eq!(window_values(windows, "cut").iter().sum::<u64>(), tally.cut_web_sockets() as u64, "{receipt}");
+    assert_eq!(window_values(windows, "errors").iter().sum::<u64>(), tally.statuses(5) as u64, "{receipt}");
+    assert!(window_values(windows, "requests")[1] > 0, "no request was sent during the rollout: {receipt}");
     assert_eq!(node.metric("orca_connections_cut_total", service), tally.cut_web_sockets() as u64);
+}
+
+/// The value of a field in each window of a receipt.
+fn window_values(windows: [&Value; 3], field: &str) -> [u64; 3] {
+    windows.map(|window| window[field].as_u64().unwrap_or_else(|| panic!("no {field} in {window}")))
+}
+
+fn requests_total(node: &Node, service: &str) -> u64 {
+    node.metric("orca_requests_total", service)
 }
 
 /// Updates one service from version 1 to 2 under load, with no impact on clients.
@@ -94,14 +101,15 @@ fn update_under_load(first: &str, second: &str, count: u64, rates: Rates) {
     assert!(tally.of(Kind::WebSocket).count() >= rates.web_sockets as usize, "{tally}");
     assert_settled(&node, "web", count, "2");
     assert!(before.is_disjoint(&replicas(&node, "web")), "every replica is new");
-    assert_exact(&node, "web", &tally_and_one(tally));
+    assert_exact(&node, "web", &with_version_request(tally));
+
     let receipt = node.last_receipt("web");
     let replaced = before.len();
     assert_eq!((&receipt["outcome"], &receipt["replaced"]), (&"done".into(), &replaced.into()), "{receipt}");
 }
 
 /// The load plus the one request that [`assert_settled`] sent.
-fn tally_and_one(mut tally: Tally) -> Tally {
+fn with_version_request(mut tally: Tally) -> Tally {
     let last = tally.records.iter().find(|record| record.body.is_some()).unwrap().clone();
     tally.records.push(last);
     tally
@@ -127,18 +135,21 @@ fn an_update_of_a_module_costs_no_request() {
 }
 
 #[test]
-fn an_update_of_a_module_that_another_asks_by_name_costs_no_request() {
+fn an_update_of_a_module_that_another_calls_by_name_costs_no_request() {
     let node = Node::start();
-    let both = |number: &str| format!("{}{}", probe("web", ""), probe("stock", &version(number)));
-    node.deploy(&both("1")).succeeded();
+    node.deploy(&web_and_stock("1")).succeeded();
     let load = Load::start(node.target("web").path("/fetch?http://stock/version"), Rates::plain());
     load.go_on(200);
-    node.deploy(&both("2")).succeeded();
+    node.deploy(&web_and_stock("2")).succeeded();
     load.go_on(200);
     let tally = load.stop();
     eprintln!("{tally}");
     assert_eq!(tally.failed(), 0, "{tally}");
     assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1", "2"]);
+}
+
+fn web_and_stock(number: &str) -> String {
+    format!("{}{}", probe("web", ""), probe("stock", &version(number)))
 }
 
 #[test]
@@ -149,13 +160,14 @@ fn an_image_and_the_number_of_replicas_change_together() {
 }
 
 #[test]
-fn web_sockets_move_to_the_new_revision_soon_and_in_good_order() {
+fn web_sockets_are_closed_cleanly_and_move_to_the_new_revision() {
     requires_docker!();
     let node = Node::start();
     // Far longer than any wait here, so the test cannot pass through the drain timeout.
     let long_drain = "[service.deploy]\ndrain_timeout_secs = 600\nwebsocket_drain_secs = 2\n";
     node.deploy(&container("web", "1", long_drain)).succeeded();
     let long = Rates { web_sockets: 5, web_socket_life: Duration::from_secs(600), ..Rates::default() };
+
     let load = Load::start(node.target("web"), long);
     load.go_on(300);
     let deployed = node.deploy(&container("web", "2", long_drain)).succeeded();
@@ -169,34 +181,31 @@ fn web_sockets_move_to_the_new_revision_soon_and_in_good_order() {
 }
 
 #[test]
-fn web_sockets_move_whichever_way_their_replica_leaves() {
+fn web_sockets_move_in_every_kind_of_replica_removal() {
     requires_docker!();
     const OPEN: u32 = 6;
-    let service = |version: &str, strategy: &str| {
-        let deploy = format!("strategy = \"{strategy}\"\ndrain_timeout_secs = 600\nwebsocket_drain_secs = 1\n");
-        container("web", version, &format!("replicas = 2\n[service.deploy]\n{deploy}"))
-    };
     let open = Rates { web_sockets: OPEN, web_socket_life: Duration::from_secs(600), ..Rates::default() };
     let node = Node::start();
     let name = node.name("web");
-    node.deploy(&service("1", "blue-green")).succeeded();
+
+    node.deploy(&service_with_strategy("1", "blue-green")).succeeded();
     let load = Load::start(node.target("web"), open);
-    let moved = || load.so_far().moved_web_sockets();
     load.go_on(200);
 
     // All old replicas drain concurrently.
-    node.deploy(&service("2", "blue-green")).succeeded();
-    assert_eq!(moved(), OPEN as usize, "{}", load.so_far());
+    node.deploy(&service_with_strategy("2", "blue-green")).succeeded();
+    assert_eq!(moved_count(&load), OPEN as usize, "{}", load.so_far());
 
     // No old replica drains before the promotion.
-    node.deploy(&service("3", "canary")).succeeded();
+    node.deploy(&service_with_strategy("3", "canary")).succeeded();
     load.go_on(200);
-    let before = moved();
+    let before = moved_count(&load);
     assert_eq!(before, OPEN as usize, "{}", load.so_far());
+
     node.orca(&["promote", &name]).succeeded();
     assert_settled(&node, "web", 2, "3");
     // A connection that moved to another old replica has moved twice.
-    let promoted = moved();
+    let promoted = moved_count(&load);
     assert!(promoted >= before + OPEN as usize, "{}", load.so_far());
 
     node.orca(&["scale", &name, "1"]).succeeded();
@@ -204,32 +213,49 @@ fn web_sockets_move_whichever_way_their_replica_leaves() {
     load.go_on(100);
     let tally = load.stop();
     eprintln!("{tally}");
-    assert!(tally.moved_web_sockets() > promoted, "some were at the one that left: {tally}");
+    assert!(tally.moved_web_sockets() > promoted, "some WebSockets were connected to the removed replica: {tally}");
     assert_eq!(tally.failed(), 0, "{tally}");
 
     let load = Load::start(node.target("web"), Rates { keep_alive: 0, close: 0, ..open });
     wait_until("messages on all of them", WAIT_TIMEOUT, || load.so_far().echoes >= 20 * u64::from(OPEN));
     let stopping = node.start_orca(&["stop", &name]);
     wait_until("all are closed", WAIT_TIMEOUT, || load.so_far().moved_web_sockets() == OPEN as usize);
+
     let last = load.stop();
     stopping.end().succeeded();
     // Clients that reconnected meanwhile got a response that the service is stopped.
-    let is_told = |outcome: &Outcome| matches!(outcome, Outcome::Moved | Outcome::Answered { status: 503 });
-    assert!(last.records.iter().all(|record| is_told(&record.outcome)), "{last}");
+    assert!(last.records.iter().all(|record| is_notified(&record.outcome)), "{last}");
 
     let all = (tally.moved_web_sockets() + last.moved_web_sockets()) as u64;
-    wait_until("what moved is counted", WAIT_TIMEOUT, || node.metric("orca_websockets_moved_total", "web") >= all);
+    wait_until("the metric of moved WebSockets", WAIT_TIMEOUT, || {
+        node.metric("orca_websockets_moved_total", "web") >= all
+    });
     assert_eq!(node.metric("orca_websockets_moved_total", "web"), all);
     assert_eq!(node.metric("orca_connections_cut_total", "web"), 0);
+}
+
+/// Whether the client received a clean close or a 503 response.
+fn is_notified(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Moved | Outcome::Answered { status: 503 })
+}
+
+fn moved_count(load: &Load) -> usize {
+    load.so_far().moved_web_sockets()
+}
+
+fn service_with_strategy(version: &str, strategy: &str) -> String {
+    let deploy = format!("strategy = \"{strategy}\"\ndrain_timeout_secs = 600\nwebsocket_drain_secs = 1\n");
+    container("web", version, &format!("replicas = 2\n[service.deploy]\n{deploy}"))
 }
 
 #[test]
 fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_socket() {
     requires_docker!();
     let node = Node::start();
-    let more = "env = { START_DELAY_MS = \"1500\" }\nvolume = { name = \"data\", path = \"/data\" }\n\
+    let extra = "env = { START_DELAY_MS = \"1500\" }\nvolume = { name = \"data\", path = \"/data\" }\n\
                 [service.deploy]\ndrain_timeout_secs = 600\nhold_secs = 60\n";
-    let service = |version: &str| container("web", version, more);
+    let service = |version: &str| container("web", version, extra);
+
     node.deploy(&service("1")).succeeded();
     let plan = node.orca(&["plan", "-f", node.write(&service("2")).to_str().unwrap()]).succeeded();
     assert!(plan.stdout.contains("stop old, then start new; requests wait up to 60 s in the meantime"), "{plan}");
@@ -245,6 +271,7 @@ fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_
     assert_eq!((tally.failed(), tally.moved_web_sockets()), (0, 1), "{tally}");
     assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1", "2"], "both versions were reached");
     assert_exact(&node, "web", &tally);
+
     let receipt = node.last_receipt("web");
     assert_eq!(receipt["during"]["unserved"], Value::Null, "{receipt}");
     assert!(receipt["gap_ms"].as_u64().is_some_and(|gap| gap >= 1_500), "{receipt}");
@@ -262,26 +289,28 @@ fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_
 
 /// Version 2 fails to start. Version 1 is unaffected, and the deploy reports the cause.
 #[track_caller]
-fn bad_revision_under_load(ready_timeout_secs: u64, more: &str, says: &[&str]) {
+fn check_bad_revision_under_load(ready_timeout_secs: u64, extra: &str, expected: &[&str]) {
     let node = Node::start();
     let grace = "[service.deploy]\nstop_grace_secs = 1\n";
     node.deploy(&container("web", "1", grace)).succeeded();
     let ids = container_ids(&node, "web");
     let started = started_at(&ids);
+
     let load = Load::start(node.target("web"), Rates::default());
     load.go_on(300);
     let deployed =
-        node.deploy(&container("web", "2", &format!("{grace}ready_timeout_secs = {ready_timeout_secs}\n{more}")));
+        node.deploy(&container("web", "2", &format!("{grace}ready_timeout_secs = {ready_timeout_secs}\n{extra}")));
     load.go_on(200);
     let tally = load.stop();
     eprintln!("{tally}\n{deployed}");
-    let deployed = deployed.exited(7).says(&["no traffic was moved", "exit code 7"]).says(says);
+    let deployed = deployed.exited(7).says(&["no traffic was moved", "exit code 7"]).says(expected);
     assert!(deployed.took < WAIT_TIMEOUT, "{deployed}");
     assert_eq!(tally.failed(), 0, "{tally}");
     assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1"], "the new one served nothing");
-    assert_eq!(started_at(&ids), started, "the old one runs as it ran");
+    assert_eq!(started_at(&ids), started, "the old container was not restarted");
     assert_settled(&node, "web", 1, "1");
     wait_until("the failed container to go", WAIT_TIMEOUT, || container_ids(&node, "web") == ids);
+
     let receipt = node.last_receipt("web");
     assert_eq!((&receipt["outcome"], &receipt["replaced"]), (&"rolled_back".into(), &0.into()), "{receipt}");
     assert!(receipt["failure"]["cause"].as_str().is_some_and(|cause| !cause.is_empty()), "{receipt}");
@@ -291,15 +320,19 @@ fn bad_revision_under_load(ready_timeout_secs: u64, more: &str, says: &[&str]) {
 fn a_revision_that_never_gets_ready_leaves_the_old_one_alone() {
     requires_docker!();
     // The timeout includes the start of the container, which takes several seconds on a busy engine.
-    bad_revision_under_load(15, "[service.env]\nSTART_DELAY_MS = \"600000\"\n", &["listens on no port; expected 8080"]);
+    check_bad_revision_under_load(
+        15,
+        "[service.env]\nSTART_DELAY_MS = \"600000\"\n",
+        &["listens on no port; expected 8080"],
+    );
 }
 
 #[test]
-fn a_revision_that_exits_at_once_leaves_the_old_one_alone() {
+fn a_revision_that_exits_immediately_leaves_the_old_one_alone() {
     requires_docker!();
-    let says = ["code 3", "fatal: told to exit with 3 at start"];
+    let expected = ["code 3", "fatal: told to exit with 3 at start"];
     // The crash loop fails the deploy. A short timeout could expire before a busy engine reports the first exit.
-    bad_revision_under_load(40, "[service.env]\nEXIT_AT_START = \"3\"\n", &says);
+    check_bad_revision_under_load(40, "[service.env]\nEXIT_AT_START = \"3\"\n", &expected);
 }
 
 #[test]
@@ -322,18 +355,19 @@ fn a_revision_that_crashes_within_min_healthy_secs_is_rolled_back() {
 }
 
 #[test]
-fn of_two_deploys_of_one_service_at_once_one_wins() {
+fn one_of_two_concurrent_deploys_of_a_service_wins() {
     requires_docker!();
     let node = Node::start();
     node.deploy(&container("web", "1", "")).succeeded();
     let load = Load::start(node.target("web"), Rates::default());
     let slow = "[service.env]\nSTART_DELAY_MS = \"2000\"\n";
     let deploys = ["2", "3"].map(|version| (version, node.start_deploy(&container("web", version, slow), &[])));
-    let ended = deploys.map(|(version, deploy)| (version, deploy.end()));
+    let outputs = deploys.map(|(version, deploy)| (version, deploy.end()));
     let tally = load.stop();
-    eprintln!("{tally}\n{}\n{}", ended[0].1, ended[1].1);
+    eprintln!("{tally}\n{}\n{}", outputs[0].1, outputs[1].1);
     assert_eq!(tally.failed(), 0, "{tally}");
-    let (winners, losers): (Vec<_>, Vec<_>) = ended.iter().partition(|(_, ran)| ran.code == 0);
+
+    let (winners, losers): (Vec<_>, Vec<_>) = outputs.iter().partition(|(_, output)| output.code == 0);
     assert_eq!((winners.len(), losers.len()), (1, 1), "one of them wins");
     losers[0].1.clone().exited(6).says(&["web", "--replace"]);
     assert_settled(&node, "web", 1, winners[0].0);
@@ -341,29 +375,30 @@ fn of_two_deploys_of_one_service_at_once_one_wins() {
 }
 
 #[test]
-fn the_same_deploy_twice_at_once_is_one_deploy() {
+fn two_identical_concurrent_deploys_create_one_revision() {
     requires_docker!();
     let node = Node::start();
     node.deploy(&container("web", "1", "")).succeeded();
     let second = container("web", "2", "[service.env]\nSTART_DELAY_MS = \"1500\"\n");
     let deploys = [node.start_deploy(&second, &[]), node.start_deploy(&second, &[])];
-    let ended = deploys.map(|deploy| deploy.end().succeeded());
-    eprintln!("{}\n{}", ended[0], ended[1]);
+    let outputs = deploys.map(|deploy| deploy.end().succeeded());
+    eprintln!("{}\n{}", outputs[0], outputs[1]);
     assert_settled(&node, "web", 1, "2");
-    assert_eq!(node.history("web")["revisions"].as_array().unwrap().len(), 2, "one revision came of both");
+    assert_eq!(node.history("web")["revisions"].as_array().unwrap().len(), 2, "both deploys share one revision");
 }
 
 #[test]
-fn a_deploy_takes_the_place_of_another_only_if_told_to() {
+fn a_deploy_supersedes_another_only_with_replace() {
     requires_docker!();
     let node = Node::start();
     node.deploy(&container("web", "1", "")).succeeded();
     let load = Load::start(node.target("web"), Rates::default());
     load.go_on(100);
-    let never = "[service.deploy]\nstop_grace_secs = 1\n[service.env]\nSTART_DELAY_MS = \"600000\"\n";
-    let never = container("web", "2", never);
-    let first = node.start_deploy(&never, &[]);
+    let never_ready = "[service.deploy]\nstop_grace_secs = 1\n[service.env]\nSTART_DELAY_MS = \"600000\"\n";
+    let never_ready = container("web", "2", never_ready);
+    let first = node.start_deploy(&never_ready, &[]);
     wait_until("the first rollout", WAIT_TIMEOUT, || !node.status("web")["rollout"].is_null());
+
     node.deploy(&container("web", "3", "")).exited(6).says(&["--replace"]);
     let second = node.deploy_with(&container("web", "3", ""), &["--replace"]).succeeded();
     let first = first.end().exited(6);
@@ -377,7 +412,7 @@ fn a_deploy_takes_the_place_of_another_only_if_told_to() {
 }
 
 #[test]
-fn a_canary_gets_its_share_and_then_all_or_nothing() {
+fn a_canary_gets_its_share_until_it_is_promoted_or_rolled_back() {
     requires_docker!();
     let canary = "replicas = 2\n[service.deploy]\nstrategy = \"canary\"\ncanary_weight = 20\n";
     let node = Node::start();
@@ -390,7 +425,8 @@ fn a_canary_gets_its_share_and_then_all_or_nothing() {
     let load = Load::start(node.target("web"), Rates::plain());
     load.go_on(1000);
     let tally = load.so_far();
-    let (bodies, all) = (tally.bodies(), tally.bodies().values().sum::<usize>());
+    let bodies = tally.bodies();
+    let all = tally.bodies().values().sum::<usize>();
     let share = 100 * bodies.get("2").copied().unwrap_or_default() / all;
     assert!((15..=25).contains(&share), "{share} % of {all} instead of 20 %");
     assert!(settled.is_subset(&replicas(&node, "web")), "all that served before still serve");
@@ -401,24 +437,21 @@ fn a_canary_gets_its_share_and_then_all_or_nothing() {
     load.go_on(300);
     node.orca(&["rollback", &node.name("web")]).succeeded();
     assert_settled(&node, "web", 2, "2");
+
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
-    assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1", "2", "3"], "each had its time");
+    assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1", "2", "3"], "every version served requests");
     node.orca(&["promote", &node.name("web")]).exited(6);
 }
 
 #[test]
-fn a_canary_takes_over_by_what_it_answered() {
-    let service = |version: u32| {
-        let auto = "strategy = \"canary\"\nauto_promote = { after_secs = 1, success_rate = 99 }";
-        let env = format!("[service.env]\nVERSION = \"{version}\"");
-        probe("web", &format!("replicas = 2\n{env}\n[service.deploy]\n{auto}\n"))
-    };
+fn a_canary_is_promoted_automatically_by_its_success_rate() {
     let node = Node::start();
-    node.deploy(&service(1)).succeeded();
+    node.deploy(&auto_promoted_service(1)).succeeded();
     let load = Load::start(node.target("web").path("/version"), Rates::plain());
-    node.deploy(&service(2)).succeeded();
+    node.deploy(&auto_promoted_service(2)).succeeded();
     wait_until("the canary takes over", WAIT_TIMEOUT, || node.last_receipt("web")["revision"] == 2);
+
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
     let receipt = node.last_receipt("web");
@@ -427,23 +460,31 @@ fn a_canary_takes_over_by_what_it_answered() {
     assert_eq!(node.text("web", "/version"), "2");
 }
 
+fn auto_promoted_service(version: u32) -> String {
+    let auto = "strategy = \"canary\"\nauto_promote = { after_secs = 1, success_rate = 99 }";
+    let env = format!("[service.env]\nVERSION = \"{version}\"");
+    probe("web", &format!("replicas = 2\n{env}\n[service.deploy]\n{auto}\n"))
+}
+
 #[test]
-fn blue_green_moves_everything_at_once() {
+fn blue_green_switches_all_traffic_atomically() {
     requires_docker!();
-    let colours = "replicas = 2\n[service.deploy]\nstrategy = \"blue-green\"\n";
+    let blue_green = "replicas = 2\n[service.deploy]\nstrategy = \"blue-green\"\n";
     let node = Node::start();
-    node.deploy(&container("web", "1", colours)).succeeded();
+    node.deploy(&container("web", "1", blue_green)).succeeded();
+
     let load = Load::start(node.target("web"), Rates::default());
     load.go_on(200);
-    node.deploy(&container("web", "2", colours)).succeeded();
+    node.deploy(&container("web", "2", blue_green)).succeeded();
     load.go_on(200);
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
-    let of = |version| tally.records.iter().filter(move |record| record.body.as_deref() == Some(version));
-    let first_new = of("2").map(|record| record.ended).min().unwrap();
-    let last_old = of("1").map(|record| record.begun).max().unwrap();
-    let both = last_old.saturating_duration_since(first_new);
-    assert!(both < SWITCH_MAX, "for {both:?} both were served");
+
+    let served_by = |version| tally.records.iter().filter(move |record| record.body.as_deref() == Some(version));
+    let first_new = served_by("2").map(|record| record.ended).min().unwrap();
+    let last_old = served_by("1").map(|record| record.begun).max().unwrap();
+    let overlap = last_old.saturating_duration_since(first_new);
+    assert!(overlap < SWITCH_MAX, "for {overlap:?} both were served");
     assert_settled(&node, "web", 2, "2");
 }
 
@@ -454,6 +495,7 @@ fn two_replicas_never_hold_one_volume() {
     let node = Node::start();
     node.deploy(&container("web", "1", volume)).succeeded();
     assert_eq!(node.status("web")["strategy"], "recreate");
+
     let old = container_ids(&node, "web");
     let written = node.directory().join("written");
     fs::write(&written, "kept\n").unwrap();
@@ -463,6 +505,7 @@ fn two_replicas_never_hold_one_volume() {
     node.deploy(&container("web", "2", volume)).succeeded();
     assert_settled(&node, "web", 1, "2");
     assert_eq!(node.text("web", "/file?/data/file"), "kept\n");
+
     let until = docker(&["info", "--format", "{{.SystemTime}}"]);
     let label = format!("label=orca.service={}", node.name("web"));
     let events = docker(&[
@@ -484,16 +527,20 @@ fn two_replicas_never_hold_one_volume() {
     assert_eq!(events, format!("die {}\nstart {}", old[0], new[0]), "the new one started when the old one was gone");
 
     node.orca(&["rm", "-y", &node.name("web")]).succeeded();
-    let volumes = || docker(&["volume", "ls", "--quiet", "--filter", &format!("name=orca-{}", node.project())]);
-    assert_eq!(volumes().lines().count(), 1, "rm keeps the volume");
+    assert_eq!(project_volumes(&node).lines().count(), 1, "rm keeps the volume");
     node.deploy(&container("web", "2", volume)).succeeded();
     assert_eq!(node.text("web", "/file?/data/file"), "kept\n");
+
     node.orca(&["rm", "-y", "--volumes", &node.name("web")]).succeeded();
-    wait_until("the volume to go", WAIT_TIMEOUT, || volumes().is_empty());
+    wait_until("the volume to go", WAIT_TIMEOUT, || project_volumes(&node).is_empty());
+}
+
+fn project_volumes(node: &Node) -> String {
+    docker(&["volume", "ls", "--quiet", "--filter", &format!("name=orca-{}", node.project())])
 }
 
 #[test]
-fn the_same_files_again_change_nothing() {
+fn redeploying_the_same_files_changes_nothing() {
     let node = Node::start();
     let services = format!("{}{}", probe("web", &version("1")), probe("other", ""));
     node.deploy(&services).succeeded();
@@ -503,28 +550,32 @@ fn the_same_files_again_change_nothing() {
     assert!(again.stdout.starts_with("Nothing to change"), "{again}");
     let after = node.json(&["status"]);
     assert_eq!(before["generation"], after["generation"]);
-    let started = |status: &Value| {
-        status["services"].as_array().unwrap().iter().map(|s| s["replicas"].clone()).collect::<Vec<_>>()
-    };
-    // Timestamps are converted to wall-clock time for each response, and can differ by a rounding error.
-    let identity = |replica: &Value| ["id", "phase", "restarts", "ready_after_ms"].map(|key| replica[key].clone());
-    let ids = |replicas: Vec<Value>| replicas.iter().map(|of_service| identity(&of_service[0])).collect::<Vec<_>>();
-    assert_eq!(ids(started(&before)), ids(started(&after)));
+    assert_eq!(replica_identities(&before), replica_identities(&after));
+}
+
+/// The stable fields of each service's first replica. Timestamps are omitted, because they are converted to wall-clock
+/// time for each response and can differ by a rounding error.
+fn replica_identities(status: &Value) -> Vec<[Value; 4]> {
+    let replicas = status["services"].as_array().unwrap().iter().map(|service| &service["replicas"][0]);
+    replicas.map(|replica| ["id", "phase", "restarts", "ready_after_ms"].map(|key| replica[key].clone())).collect()
 }
 
 #[test]
-fn a_service_goes_back_to_any_revision() {
+fn a_service_rolls_back_to_any_revision() {
     let node = Node::start();
     for number in ["1", "2", "3"] {
         node.deploy(&probe("web", &version(number))).succeeded();
     }
+
     node.orca(&["rollback", &node.name("web"), "--to", "1"]).succeeded();
     assert_settled(&node, "web", 1, "1");
     node.orca(&["rollback", &node.name("web")]).succeeded();
     assert_settled(&node, "web", 1, "3");
+
     node.orca(&["rollback", &node.name("web"), "--to", "77"]).exited(5).says(&["77"]);
     let revisions = node.history("web")["revisions"].clone();
-    let notes: Vec<&str> = revisions.as_array().unwrap().iter().map(|one| one["note"].as_str().unwrap()).collect();
+    let notes: Vec<&str> =
+        revisions.as_array().unwrap().iter().map(|revision| revision["note"].as_str().unwrap()).collect();
     assert_eq!(notes, ["deploy", "deploy", "deploy", "rollback to v1", "rollback to v3"]);
 }
 
@@ -534,27 +585,30 @@ fn a_service_is_scaled_stopped_started_restarted_and_removed() {
     let node = Node::start();
     let web = node.name("web");
     node.deploy(&container("web", "1", "")).succeeded();
+
     let load = Load::start(node.target("web"), Rates::default());
     load.go_on(100);
     let first = container_ids(&node, "web");
     node.orca(&["scale", &web, "3"]).succeeded();
     assert_settled(&node, "web", 3, "1");
-    assert!(container_ids(&node, "web").contains(&first[0]), "the first goes on");
+    assert!(container_ids(&node, "web").contains(&first[0]), "the first container keeps running");
+
     node.orca(&["scale", &web, "1"]).succeeded();
     assert_settled(&node, "web", 1, "1");
-    let one = container_ids(&node, "web");
+    let before_restart = container_ids(&node, "web");
     node.orca(&["restart", &web]).succeeded();
     assert_settled(&node, "web", 1, "1");
-    assert_ne!(container_ids(&node, "web"), one, "a restart makes new containers");
+    assert_ne!(container_ids(&node, "web"), before_restart, "a restart makes new containers");
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
 
     node.orca(&["stop", &web]).succeeded();
     assert_eq!(node.status("web")["state"], "stopped");
     assert_eq!(container_ids(&node, "web"), [""; 0]);
-    let answer = node.get("web", "/version").unwrap();
-    assert_eq!(answer.status, 503, "{answer:?}");
-    assert!(answer.body.contains("stopped"), "{answer:?}");
+
+    let response = node.get("web", "/version").unwrap();
+    assert_eq!(response.status, 503, "{response:?}");
+    assert!(response.body.contains("stopped"), "{response:?}");
     node.orca(&["start", &web]).succeeded();
     assert_settled(&node, "web", 1, "1");
 
@@ -570,44 +624,53 @@ fn a_service_is_scaled_stopped_started_restarted_and_removed() {
 }
 
 #[test]
-fn an_image_that_was_built_anew_under_its_name_is_a_change() {
+fn an_image_that_was_rebuilt_under_the_same_name_is_a_change() {
     requires_docker!();
     let node = Node::start();
     // An image that is unique to this test and in no registry.
     let image = format!("orca-test/{}:latest", node.project());
-    let build = |version: &str| docker(&["tag", &format!("orca-test/app:{version}"), &image]);
     let toml = container("web", "1", "").replace("orca-test/app:1", &image);
-    let is_served = |version: &str| assert_eq!(node.text("web", "/version").trim(), version);
-    build("1");
+    tag_version(&image, "1");
     node.deploy(&toml).succeeded();
-    is_served("1");
+    assert_version_served(&node, "1");
     let unchanged = node.orca(&["plan", "-f", node.write(&toml).to_str().unwrap()]);
     assert!(!unchanged.stdout.contains("image changed"), "{unchanged}");
 
-    build("2");
+    tag_version(&image, "2");
     let plan = node.orca(&["plan", "-f", node.write(&toml).to_str().unwrap()]);
     assert!(plan.stdout.contains("image changed: sha256:"), "{plan}");
+
     // Replicas run the image that their revision resolved, until the next deploy.
     let web = node.name("web");
     node.orca(&["restart", &web]).succeeded();
-    is_served("1");
-    for what in ["stop", "start"] {
-        node.orca(&[what, &web]).succeeded();
+    assert_version_served(&node, "1");
+    for command in ["stop", "start"] {
+        node.orca(&[command, &web]).succeeded();
     }
     wait_until("the service that was started", WAIT_TIMEOUT, || node.status("web")["ready"] == 1);
-    is_served("1");
+    assert_version_served(&node, "1");
+
     node.deploy(&toml).succeeded();
-    is_served("2");
+    assert_version_served(&node, "2");
     let again = node.deploy(&toml);
     assert!(!again.stderr.contains("image changed") && !again.stdout.contains("image changed"), "{again}");
     node.orca(&["rollback", &web]).succeeded();
-    is_served("1");
+    assert_version_served(&node, "1");
 
     // No registry has the image, so only the local build exists.
     let redeployed = node.orca(&["redeploy", &web]);
     eprintln!("{redeployed}");
-    let told = "using the node's cached image because the pull failed";
-    assert!(redeployed.stderr.contains(told) || redeployed.stdout.contains(told), "{redeployed}");
-    is_served("2");
+    let warning = "using the node's cached image because the pull failed";
+    assert!(redeployed.stderr.contains(warning) || redeployed.stdout.contains(warning), "{redeployed}");
+    assert_version_served(&node, "2");
     docker(&["rmi", "--force", &image]);
+}
+
+fn assert_version_served(node: &Node, version: &str) {
+    assert_eq!(node.text("web", "/version").trim(), version);
+}
+
+/// Points `image` at a version of the test application, as a new build would.
+fn tag_version(image: &str, version: &str) {
+    docker(&["tag", &format!("orca-test/app:{version}"), image]);
 }

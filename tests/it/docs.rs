@@ -24,6 +24,7 @@ fn every_toml_sample_is_accepted_and_postgres_has_a_volume() {
         }
     }
     assert!(samples.iter().any(|sample| sample.name.ends_with("README.md")), "the README's sample was not found");
+
     let errors: Vec<String> = samples.iter().flat_map(sample_errors).collect();
     assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
@@ -45,20 +46,21 @@ fn every_relative_link_resolves() {
 }
 
 fn files() -> Vec<PathBuf> {
-    let entries = |directory: &Path| -> Vec<PathBuf> {
-        fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect()
-    };
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let mut files: Vec<PathBuf> = entries(root).into_iter().filter(|path| is_markdown(path)).collect();
+    let mut files: Vec<PathBuf> = directory_entries(root).into_iter().filter(|path| is_markdown(path)).collect();
     let mut pending: Vec<PathBuf> = DIRECTORIES.iter().map(|directory| root.join(directory)).collect();
     while let Some(path) = pending.pop() {
         if !path.is_dir() {
             files.push(path);
         } else if !path.ends_with("target") && !path.ends_with("node_modules") {
-            pending.extend(entries(&path));
+            pending.extend(directory_entries(&path));
         }
     }
     files
+}
+
+fn directory_entries(directory: &Path) -> Vec<PathBuf> {
+    fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
 fn is_markdown(path: &Path) -> bool {
@@ -76,15 +78,12 @@ fn toml_blocks(page: &str) -> Vec<String> {
 
 /// A sample without a service or a job is read as `cluster.toml`, so a fragment of a service is an error.
 fn sample_errors(sample: &SourceFile) -> Vec<String> {
-    let render = |problems: Vec<Problem>| -> Vec<String> {
-        problems.iter().map(|problem| toml::render(problem, &sample.text, false)).collect()
-    };
     if !sample.text.contains("[[service]]") && !sample.text.contains("[[job]]") {
-        return toml::settings(sample).err().map(render).unwrap_or_default();
+        return toml::settings(sample).err().map(|problems| render_problems(sample, problems)).unwrap_or_default();
     }
     let project = match toml::project(sample, &Label::new("shop").unwrap()) {
         Ok(project) => project,
-        Err(problems) => return render(problems),
+        Err(problems) => return render_problems(sample, problems),
     };
     let mut errors = Vec::new();
     for service in project.services.values() {
@@ -94,6 +93,10 @@ fn sample_errors(sample: &SourceFile) -> Vec<String> {
         }
     }
     errors
+}
+
+fn render_problems(sample: &SourceFile, problems: Vec<Problem>) -> Vec<String> {
+    problems.iter().map(|problem| toml::render(problem, &sample.text, false)).collect()
 }
 
 /// The targets of the inline links and images outside code.

@@ -16,29 +16,30 @@ fn is_ready(node: &Node, replicas: u64) -> bool {
 #[track_caller]
 fn wait_for_why(node: &Node, words: &str) {
     let mut last = String::new();
-    let said = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+    let waited = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         wait_until(&format!("{words:?} from `orca why`"), WAIT_TIMEOUT, || {
             last = node.orca(&["why", &node.name("web")]).stdout;
             last.contains(words)
         })
     }));
-    assert!(said.is_ok(), "{last}");
+    assert!(waited.is_ok(), "{last}");
 }
 
-fn running(engine: &Engine) -> Vec<String> {
+fn running_container_ids(engine: &Engine) -> Vec<String> {
     let mut ids: Vec<String> = engine.docker(&["ps", "--quiet", "--no-trunc"]).lines().map(str::to_owned).collect();
     ids.sort();
     ids
 }
 
 #[test]
-fn an_engine_that_is_killed_and_comes_back_costs_no_request_and_no_container() {
+fn killing_and_restarting_the_engine_costs_no_request_and_no_container() {
     requires_docker!();
     let mut engine = Engine::start(true);
     let node = node_with(&engine);
     node.deploy(&container("web", "1", "replicas = 2")).succeeded();
-    let before = running(&engine);
+    let before = running_container_ids(&engine);
     assert_eq!(before.len(), 2);
+
     let load = Load::start(node.target("web"), Rates::default());
     load.go_on(200);
     engine.kill9();
@@ -47,7 +48,7 @@ fn an_engine_that_is_killed_and_comes_back_costs_no_request_and_no_container() {
     engine.boot();
     load.go_on(500);
     wait_until("two ready replicas with the engine back", WAIT_TIMEOUT, || is_ready(&node, 2));
-    assert_eq!(running(&engine), before, "nothing was made anew");
+    assert_eq!(running_container_ids(&engine), before, "no container was recreated");
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
 
@@ -56,9 +57,12 @@ fn an_engine_that_is_killed_and_comes_back_costs_no_request_and_no_container() {
     wait_until("another start after the engine came back", WAIT_TIMEOUT, || {
         is_ready(&node, 2) && {
             let status = node.status("web");
-            status["replicas"].as_array().is_some_and(|all| all.iter().any(|one| one["last_exit"]["code"] == 137))
+            status["replicas"]
+                .as_array()
+                .is_some_and(|all| all.iter().any(|replica| replica["last_exit"]["code"] == 137))
         }
     });
+
     node.deploy(&container("web", "2", "replicas = 2")).succeeded();
     assert_eq!(node.text("web", "/version").trim(), "2");
 }
@@ -70,8 +74,9 @@ fn a_restart_of_orca_without_the_engine_keeps_the_containers_in_service() {
     let mut node = node_with(&engine);
     let by_command = "[[service]]\nname = \"db\"\nimage = \"orca-test/app:2\"\nport = 8080\ndomain = \"db.test\"\n\
                       readiness.exec = [\"/orca-test-app\", \"fetch\", \"127.0.0.1:8080\", \"/version\"]\n";
+
     node.deploy(&(container("web", "1", "replicas = 2") + by_command)).succeeded();
-    let before = running(&engine);
+    let before = running_container_ids(&engine);
     let web = engine.docker(&["ps", "--quiet", "--filter", &format!("label=orca.service={}", node.name("web"))]);
     let pid = engine.docker(&["inspect", "--format", "{{.State.Pid}}", web.lines().next().unwrap()]);
 
@@ -89,7 +94,7 @@ fn a_restart_of_orca_without_the_engine_keeps_the_containers_in_service() {
 
     engine.boot();
     wait_until("the restart of the exited replica", WAIT_TIMEOUT, || is_ready(&node, 2));
-    assert_eq!(running(&engine), before);
+    assert_eq!(running_container_ids(&engine), before);
     assert_eq!(node.status("db")["replicas"][0]["restarts"], 0);
 }
 
@@ -110,7 +115,7 @@ fn the_containers_of_another_engine_are_not_adopted() {
 }
 
 #[test]
-fn an_engine_that_stops_its_containers_with_it_gets_them_back() {
+fn containers_that_stop_with_their_engine_are_restarted() {
     requires_docker!();
     let mut engine = Engine::start(false);
     let node = node_with(&engine);
@@ -118,27 +123,25 @@ fn an_engine_that_stops_its_containers_with_it_gets_them_back() {
     engine.terminate();
     wait_for_why(&node, "Docker on n1 does not answer");
     engine.boot();
-    let took = wait_until("two ready replicas without a person", WAIT_TIMEOUT, || is_ready(&node, 2));
-    eprintln!("two replicas were ready {took:.1?} after the engine answered");
+    let elapsed = wait_until("two ready replicas without intervention", WAIT_TIMEOUT, || is_ready(&node, 2));
+    eprintln!("two replicas were ready {elapsed:.1?} after the engine answered");
     assert_eq!(node.text("web", "/version").trim(), "1");
     wait_for_why(&node, "it stopped when Docker on its node was stopped");
 }
 
 #[test]
-fn containers_that_swap_their_addresses_never_answer_for_each_other() {
+fn containers_that_swap_addresses_never_receive_each_others_requests() {
     requires_docker!();
     let engine = Engine::start(true);
     let node = node_with(&engine);
+
     // One of them also has a liveness probe, which the network change could fail and so cause a restart.
-    let more = "liveness = { path = \"/healthz\", interval_secs = 1 }";
-    node.deploy(&[container("web", "1", ""), container("other", "2", more)].concat()).succeeded();
+    let extra = "liveness = { path = \"/healthz\", interval_secs = 1 }";
+    node.deploy(&[container("web", "1", ""), container("other", "2", extra)].concat()).succeeded();
     let network = format!("orca-{}", node.project());
     let names = engine.docker(&["ps", "--format", "{{.Names}}"]);
-    let name_of = |service: &str| {
-        let start = format!("orca-{}-{service}-", node.project());
-        names.lines().find(|name| name.starts_with(&start)).unwrap().to_owned()
-    };
-    let (web, other) = (name_of("web"), name_of("other"));
+    let web = container_name(&node, &names, "web");
+    let other = container_name(&node, &names, "other");
     let loads = ["web", "other"].map(|service| Load::start(node.target(service).path("/version"), Rates::plain()));
     loads.iter().for_each(|load| load.go_on(200));
 
@@ -146,43 +149,54 @@ fn containers_that_swap_their_addresses_never_answer_for_each_other() {
         engine.docker(&["network", "disconnect", "--force", &network, container]);
     }
     wait_for_why(&node, &format!("its container was disconnected from its network {network}"));
+
     // Reconnect them immediately, in the reverse order.
     for container in [&other, &web] {
         engine.docker(&["network", "connect", &network, container]);
     }
     for service in ["web", "other"] {
         wait_until("both serve again, each at the other's address", WAIT_TIMEOUT, || {
-            node.status(service)["ready"] == 1 && node.get(service, "/version").is_ok_and(|answer| answer.status == 200)
+            node.status(service)["ready"] == 1
+                && node.get(service, "/version").is_ok_and(|response| response.status == 200)
         });
     }
+
     loads.iter().for_each(|load| load.go_on(200));
     for (load, version) in loads.into_iter().zip(["1", "2"]) {
         let tally = load.stop();
         let others: Vec<&str> = tally.bodies().into_keys().filter(|body| *body != version).collect();
         assert!(others.is_empty(), "{others:?} answered for version {version}: {tally}");
     }
-    assert_eq!(node.status("other")["replicas"][0]["restarts"], 0, "it was not ill");
+    assert_eq!(node.status("other")["replicas"][0]["restarts"], 0, "the liveness probe caused no restart");
+
     // Repeat after a server restart, when the addresses in the checkpoint may be stale.
     let mut node = node;
     for container in [&web, &other] {
         engine.docker(&["network", "disconnect", "--force", &network, container]);
     }
+
     node.kill9();
     for container in [&web, &other] {
         engine.docker(&["network", "connect", &network, container]);
     }
+
     node.boot();
     for (service, version) in [("web", "1"), ("other", "2")] {
         wait_until("it serves after a start", WAIT_TIMEOUT, || {
-            let answer = node.get(service, "/version");
+            let response = node.get(service, "/version");
             // No response may come from the other service.
-            answer.is_ok_and(|answer| match answer.status {
+            response.is_ok_and(|response| match response.status {
                 200 => {
-                    assert_eq!(answer.body.trim(), version);
+                    assert_eq!(response.body.trim(), version);
                     true
                 }
                 _ => false,
             })
         });
     }
+}
+
+fn container_name(node: &Node, names: &str, service: &str) -> String {
+    let start = format!("orca-{}-{service}-", node.project());
+    names.lines().find(|name| name.starts_with(&start)).unwrap().to_owned()
 }

@@ -8,8 +8,8 @@ use crate::support::{
 
 /// The status and body of a host's response.
 fn get(node: &Node, host: &str, path: &str) -> (u16, String) {
-    let answer = request(node.proxy(), "GET", path, &[("host", host)], b"");
-    answer.map_or_else(|error| (0, error.to_string()), |answer| (answer.status, answer.body))
+    let response = request(node.proxy(), "GET", path, &[("host", host)], b"");
+    response.map_or_else(|error| (0, error.to_string()), |response| (response.status, response.body))
 }
 
 fn previews(node: &Node) -> Vec<Value> {
@@ -25,9 +25,10 @@ fn orca_as(node: &Node, token: &str, arguments: &[&str]) -> Ran {
 }
 
 #[test]
-fn a_preview_serves_beside_its_original_with_its_secrets_and_goes_without_a_trace() {
+fn a_preview_runs_next_to_its_original_with_its_secrets_and_is_removed_completely() {
     let node = Node::start();
-    let (project, preview) = (node.project(), format!("{}-pr-1", node.project()));
+    let project = node.project();
+    let preview = format!("{}-pr-1", node.project());
     node.set_secret("KEY", "of-the-shop");
     let settings = "env = { KEY = \"${secrets.KEY}\", VERSION = \"7\" }\nreplicas = 2\n";
     node.deploy(&probe("web", settings)).succeeded();
@@ -53,6 +54,7 @@ fn a_preview_serves_beside_its_original_with_its_secrets_and_goes_without_a_trac
     node.orca(&["env", "rm", "pr-1", "-y"]).succeeded();
     wait_until("the preview to be forgotten", WAIT_TIMEOUT, || previews(&node).is_empty());
     assert_ne!(get(&node, "pr-1.web.test", "/version").0, 200);
+
     let secrets = node.json(&["secrets", "list"]).to_string();
     assert!(!secrets.contains(&preview), "{secrets}");
     let after = node.status("web");
@@ -60,7 +62,7 @@ fn a_preview_serves_beside_its_original_with_its_secrets_and_goes_without_a_trac
 }
 
 #[test]
-fn who_is_limited_to_a_project_has_its_previews_and_no_others() {
+fn a_project_token_manages_only_the_previews_of_its_project() {
     let node = Node::start();
     let project = node.project();
     let other = format!("{project}-other");
@@ -73,11 +75,13 @@ fn who_is_limited_to_a_project_has_its_previews_and_no_others() {
     let preview = format!("{project}-pr-2");
     let status = orca_as(&node, &token, &["status", &format!("{preview}/web")]).succeeded();
     assert!(status.stdout.contains("web"), "{status}");
+
     let denied = orca_as(&node, &token, &["env", "create", "pr-2", "--from", &other]);
     assert_eq!(denied.code, 4, "{denied}");
     // A preview's name gives no access to the secrets of a project with that name.
     let taken = orca_as(&node, &token, &["env", "create", "other", "--from", project]);
     assert_eq!(taken.code, 6, "{taken}");
+
     // A token for the preview's project gives no access to the original.
     let create = ["token", "create", "guest", "--role", "deployer", "--project", &preview];
     let guest = node.json(&create)["token"].as_str().unwrap().to_owned();
@@ -87,28 +91,32 @@ fn who_is_limited_to_a_project_has_its_previews_and_no_others() {
 }
 
 #[test]
-fn a_preview_has_another_image_and_new_volumes_and_ends_when_its_time_is_over() {
+fn a_preview_has_another_image_and_new_volumes_and_expires() {
     requires_docker!();
     let node = Node::start();
     let volume = "[[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
     node.deploy(&container("web", "1", volume)).succeeded();
-    let volumes = || {
-        let name = format!("name=orca-{}", node.project());
-        docker(&["volume", "ls", "--quiet", "--filter", &name]).lines().count()
-    };
-    assert_eq!(volumes(), 1);
+    assert_eq!(volume_count(&node), 1);
+
     let create = ["env", "create", "pr-3", "--from", node.project(), "--image", "web=orca-test/app:2"];
     node.orca(&create).succeeded();
     assert_eq!(get(&node, "pr-3.web.test", "/version").1.trim(), "2");
     assert_eq!(get(&node, "web.test", "/version").1.trim(), "1");
-    assert_eq!(volumes(), 2);
+    assert_eq!(volume_count(&node), 2);
+
     // Each request for the preview restarts its TTL.
     node.orca(&[&create[..], &["--ttl", "1s"]].concat()).succeeded();
     wait_until("the end of the preview", WAIT_TIMEOUT, || previews(&node).is_empty());
-    assert_eq!(volumes(), 1);
+    assert_eq!(volume_count(&node), 1);
     assert_eq!(get(&node, "web.test", "/version").1.trim(), "1");
+
     let events = node.orca(&["events"]).succeeded();
     assert!(events.stdout.contains("has expired"), "{events}");
+}
+
+fn volume_count(node: &Node) -> usize {
+    let name = format!("name=orca-{}", node.project());
+    docker(&["volume", "ls", "--quiet", "--filter", &name]).lines().count()
 }
 
 #[test]
@@ -128,23 +136,32 @@ fn a_preview_with_data_gets_a_consistent_copy_once_and_deletes_only_that() {
     requires_docker!();
     let node = Node::start();
     node.deploy(&container("web", "1", "volume = [{ name = \"data\", path = \"/data\" }]")).succeeded();
-    let volumes = || node.json(&["volume", "ls"])["volumes"].as_array().unwrap().clone();
-    wait_until("the volume", WAIT_TIMEOUT, || volumes().iter().any(|volume| volume["status"] == "ready"));
+    wait_until("the volume", WAIT_TIMEOUT, || list_volumes(&node).iter().any(|volume| volume["status"] == "ready"));
+
     // It keeps writing the next number to `a`, and then to `z`.
     let mut writer = node.start_orca(&["exec", &node.name("web"), "--", "/orca-test-app", "step", "/data"]);
-    let number = |host: &str, file: &str| get(&node, host, &format!("/file?/data/{file}")).1.parse::<u64>().ok();
-    wait_until("the first write", WAIT_TIMEOUT, || number("web.test", "z").is_some());
+    wait_until("the first write", WAIT_TIMEOUT, || read_counter(&node, "web.test", "z").is_some());
 
     let create = ["env", "create", "pr-5", "--from", node.project(), "--with-data"];
     node.orca(&create).succeeded().says(&["/data is a copy of"]);
-    let (first, last) = (number("pr-5.web.test", "a").unwrap(), number("pr-5.web.test", "z").unwrap());
+    let first = read_counter(&node, "pr-5.web.test", "a").unwrap();
+    let last = read_counter(&node, "pr-5.web.test", "z").unwrap();
     assert!(first == last || first == last + 1, "the files are from different instants: {first} and {last}");
-    wait_until("the original to continue", WAIT_TIMEOUT, || number("web.test", "z") > Some(first));
+    wait_until("the original to continue", WAIT_TIMEOUT, || read_counter(&node, "web.test", "z") > Some(first));
+
     node.orca(&create).succeeded().says(&["keeps its data"]);
-    assert_eq!(number("pr-5.web.test", "a"), Some(first));
+    assert_eq!(read_counter(&node, "pr-5.web.test", "a"), Some(first));
     writer.kill();
 
     node.orca(&["env", "rm", "pr-5", "-y"]).succeeded();
-    wait_until("the deletion of the copy", WAIT_TIMEOUT, || volumes().len() == 1);
-    assert!(number("web.test", "z") > Some(first));
+    wait_until("the deletion of the copy", WAIT_TIMEOUT, || list_volumes(&node).len() == 1);
+    assert!(read_counter(&node, "web.test", "z") > Some(first));
+}
+
+fn read_counter(node: &Node, host: &str, file: &str) -> Option<u64> {
+    get(node, host, &format!("/file?/data/{file}")).1.parse::<u64>().ok()
+}
+
+fn list_volumes(node: &Node) -> Vec<Value> {
+    node.json(&["volume", "ls"])["volumes"].as_array().unwrap().clone()
 }

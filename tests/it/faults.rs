@@ -16,7 +16,7 @@ use crate::support::{
 
 const SERVERS: u8 = 3;
 const AGENTS: u8 = 1;
-/// One on each machine.
+/// There is one replica on each machine.
 const REPLICAS: u64 = 4;
 /// How long a machine is paused: longer than an election takes.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -58,28 +58,31 @@ const EXPOSED: u16 = 7000;
 /// The recovery times of one round.
 #[derive(Debug)]
 struct Round {
-    /// Until a change was acknowledged again.
+    /// The time until a change was acknowledged again.
     writes: Duration,
-    /// Until the desired number of replicas was ready on the other machines.
+    /// The time until the desired number of replicas was ready on the other machines.
     replicas: Option<Duration>,
 }
 
-struct Scene {
+/// A cluster under test, and the writes that were sent to it.
+struct FaultTest {
     cluster: Cluster,
     /// Names of secrets that the cluster acknowledged.
     acknowledged: BTreeSet<String>,
     written: u32,
 }
 
-impl Scene {
+impl FaultTest {
     fn nodes(&self) -> Vec<Value> {
         self.cluster.json_from_here(&["nodes"])["nodes"].as_array().unwrap().clone()
     }
 
     fn leader(&self) -> u8 {
-        let leads = |node: &Value| node["leads"] == true;
-        let name = |node: &Value| node["name"].as_str().unwrap()[1..].parse().unwrap();
-        wait_for("a leader", WAIT_TIMEOUT, || self.nodes().iter().find(|node| leads(node)).map(name)).0
+        let (leader, _) = wait_for("a leader", WAIT_TIMEOUT, || {
+            let leader = self.nodes().into_iter().find(|node| node["leads"] == true)?;
+            Some(leader["name"].as_str().unwrap()[1..].parse().unwrap())
+        });
+        leader
     }
 
     /// The replicas of the service that are ready, by the names of their nodes.
@@ -92,14 +95,14 @@ impl Scene {
 
     /// Retries a write until it is acknowledged.
     fn write(&mut self) -> Duration {
-        let begun = Instant::now();
+        let start_time = Instant::now();
         wait_until("an acknowledged change", WAIT_TIMEOUT, || {
             self.written += 1;
             let name = format!("WRITE_{}", self.written);
-            let ran = self.cluster.orca_from_here(&["secrets", "set", &name, "--timeout", "2s"], "value");
-            ran.code == 0 && self.acknowledged.insert(name)
+            let output = self.cluster.orca_from_here(&["secrets", "set", &name, "--timeout", "2s"], "value");
+            output.code == 0 && self.acknowledged.insert(name)
         });
-        begun.elapsed()
+        start_time.elapsed()
     }
 
     fn settle(&self) {
@@ -145,7 +148,8 @@ impl Scene {
 
     /// Injects a fault until it is diagnosed. This is separate from the rounds, whose faults can be shorter.
     fn diagnose(&self, fault: Fault, diagnosis: &mut Diagnosis) {
-        let (victim, state) = (self.victim(fault), format!("{fault:?}"));
+        let victim = self.victim(fault);
+        let state = format!("{fault:?}");
         let all: Vec<u8> = (1..=SERVERS).collect();
         let others: Vec<u8> = (1..=SERVERS).filter(|server| *server != victim).collect();
         self.inject(fault, victim);
@@ -169,60 +173,71 @@ impl Scene {
     fn round(&mut self, fault: Fault) -> Round {
         let victim = self.victim(fault);
         let name = format!("n{victim}");
-        // Through a machine with a replica of its own.
-        let near = self.ready().into_iter().find(|node| *node != name).expect("a replica elsewhere");
-        let load = Load::start(self.cluster.target(near[1..].parse().unwrap(), "web"), Rates::across_nodes());
+        // The load goes through a machine that has a replica of its own.
+        let entry_node = self.ready().into_iter().find(|node| *node != name).expect("a replica elsewhere");
+        let load = Load::start(self.cluster.target(entry_node[1..].parse().unwrap(), "web"), Rates::across_nodes());
         load.go_on(30);
 
-        let begun = Instant::now();
+        let start_time = Instant::now();
         self.inject(fault, victim);
-        let broken = Instant::now();
+        let injected_at = Instant::now();
         let writes = self.write();
         let replicas = fault.moves_replicas().then(|| {
             wait_until("replicas on the other machines", WAIT_TIMEOUT, || {
                 let ready = self.ready();
                 ready.len() as u64 == REPLICAS && !ready.contains(&name)
             });
-            begun.elapsed()
+            start_time.elapsed()
         });
 
         if matches!(fault, Fault::LeaderPaused) {
-            wait_until("the end of the pause", WAIT_TIMEOUT, || begun.elapsed() >= PAUSE);
+            wait_until("the end of the pause", WAIT_TIMEOUT, || start_time.elapsed() >= PAUSE);
         }
         self.repair(fault, victim);
         let tally = load.stop();
+
         // Clients are balanced over all nodes, so the WebSockets that are open on the broken one are lost with it.
         let is_reachable = matches!(fault, Fault::EngineKilled);
-        let failed =
-            tally.failures().filter(|lost| is_reachable || lost.kind != Kind::WebSocket || lost.begun > broken);
-        assert_eq!(failed.count(), 0, "{fault:?} of {name}, seen through {near}: {tally}");
+        let failed = tally
+            .failures()
+            .filter(|record| is_reachable || record.kind != Kind::WebSocket || record.begun > injected_at);
+        assert_eq!(failed.count(), 0, "{fault:?} of {name}, seen through {entry_node}: {tally}");
         Round { writes, replicas }
     }
 }
 
 /// The median, the 95th percentile and the maximum.
-fn figures(mut all: Vec<Duration>) -> String {
+fn format_percentiles(mut all: Vec<Duration>) -> String {
     all.sort();
-    let at = |share: usize| all[(all.len() * share / 100).min(all.len() - 1)].as_secs_f64();
-    format!("p50 {:.2} s, p95 {:.2} s, max {:.2} s", at(50), at(95), at(100))
+    format!(
+        "p50 {:.2} s, p95 {:.2} s, max {:.2} s",
+        percentile_secs(&all, 50),
+        percentile_secs(&all, 95),
+        percentile_secs(&all, 100)
+    )
+}
+
+fn percentile_secs(sorted: &[Duration], percent: usize) -> f64 {
+    sorted[(sorted.len() * percent / 100).min(sorted.len() - 1)].as_secs_f64()
 }
 
 #[test]
-fn machines_that_break_cost_no_acknowledged_change_and_no_request_to_a_healthy_replica() {
+fn machines_that_break_lose_no_acknowledged_write_and_no_request_to_a_healthy_replica() {
     requires_machines!();
     let long_form: Option<usize> = std::env::var("ORCA_TEST_ROUNDS").ok().map(|rounds| rounds.parse().unwrap());
     let rounds = long_form.unwrap_or(1);
-    let wanted = std::env::var("ORCA_TEST_FAULT").unwrap_or_default().to_lowercase().replace('-', "");
-    let is_wanted = |fault: &Fault| format!("{fault:?}").to_lowercase().contains(&wanted);
-    let faults: Vec<Fault> = Fault::ALL.into_iter().filter(is_wanted).collect();
+    let filter = std::env::var("ORCA_TEST_FAULT").unwrap_or_default().to_lowercase().replace('-', "");
+    let matches_filter = |fault: &Fault| format!("{fault:?}").to_lowercase().contains(&filter);
+    let faults: Vec<Fault> = Fault::ALL.into_iter().filter(matches_filter).collect();
     if faults.is_empty() {
-        eprintln!("no machine fault matches `{wanted}`");
+        eprintln!("no machine fault matches `{filter}`");
         return;
     }
     let cluster = Cluster::start(SERVERS, AGENTS);
     let web = container("web", "1", &format!("replicas = {REPLICAS}"));
-    let one = container("one", "1", &format!("expose = [\"{EXPOSED}:8080/tcp\"]"));
-    cluster.deploy(1, &format!("{web}\n{one}")).succeeded();
+    let single = container("one", "1", &format!("expose = [\"{EXPOSED}:8080/tcp\"]"));
+    cluster.deploy(1, &format!("{web}\n{single}")).succeeded();
+
     for machine in 1..=SERVERS + AGENTS {
         // Its only replica is on one of them.
         let address = SocketAddr::from((cluster.machine(machine).address(), EXPOSED));
@@ -232,32 +247,34 @@ fn machines_that_break_cost_no_acknowledged_change_and_no_request_to_a_healthy_r
             "through machine {machine}"
         );
     }
-    let mut scene = Scene { cluster, acknowledged: BTreeSet::new(), written: 0 };
-    scene.settle();
-    let recorder = Recorder::start(&scene.cluster, &Vec::from_iter(1..=SERVERS));
+
+    let mut fault_test = FaultTest { cluster, acknowledged: BTreeSet::new(), written: 0 };
+    fault_test.settle();
+    let recorder = Recorder::start(&fault_test.cluster, &Vec::from_iter(1..=SERVERS));
     for &fault in &faults {
-        let rounds: Vec<Round> = (0..rounds).map(|_| scene.round(fault)).collect();
+        let rounds: Vec<Round> = (0..rounds).map(|_| fault_test.round(fault)).collect();
         eprintln!(
             "{fault:?}, {} times: writes again {}",
             rounds.len(),
-            figures(rounds.iter().map(|r| r.writes).collect())
+            format_percentiles(rounds.iter().map(|round| round.writes).collect())
         );
         let replicas: Vec<Duration> = rounds.iter().filter_map(|round| round.replicas).collect();
         if !replicas.is_empty() {
-            eprintln!("  replicas elsewhere {}", figures(replicas));
+            eprintln!("  replicas elsewhere {}", format_percentiles(replicas));
         }
     }
+
     recorder.finish();
-    let kept = scene.cluster.json_from_here(&["secrets", "list"]);
-    let kept: BTreeSet<&str> =
-        kept["secrets"].as_array().unwrap().iter().filter_map(|secret| secret["name"].as_str()).collect();
-    let lost: Vec<&String> = scene.acknowledged.iter().filter(|name| !kept.contains(name.as_str())).collect();
-    assert!(lost.is_empty(), "acknowledged and lost: {lost:?}; there are {kept:?}");
-    eprintln!("{} acknowledged changes, none lost", scene.acknowledged.len());
+    let stored = fault_test.cluster.json_from_here(&["secrets", "list"]);
+    let stored: BTreeSet<&str> =
+        stored["secrets"].as_array().unwrap().iter().filter_map(|secret| secret["name"].as_str()).collect();
+    let lost: Vec<&String> = fault_test.acknowledged.iter().filter(|name| !stored.contains(name.as_str())).collect();
+    assert!(lost.is_empty(), "acknowledged and lost: {lost:?}; there are {stored:?}");
+    eprintln!("{} acknowledged changes, none lost", fault_test.acknowledged.len());
     if long_form.is_some() {
         let mut diagnosis = Diagnosis::default();
         for fault in faults {
-            scene.diagnose(fault, &mut diagnosis);
+            fault_test.diagnose(fault, &mut diagnosis);
         }
         diagnosis.finish(&KNOWN_MISSES);
     }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::support::{Node, Setup, WAIT_TIMEOUT, container, probe, requires_docker, wait_until};
+use crate::support::{Node, Ran, Setup, WAIT_TIMEOUT, container, probe, requires_docker, wait_until};
 
 /// Blocks the path of a file or directory, so that even root cannot write to it.
 fn obstruct(path: &std::path::Path) {
@@ -12,24 +12,26 @@ fn obstruct(path: &std::path::Path) {
 }
 
 #[test]
-fn logs_and_caches_that_cannot_be_written_keep_no_module_from_serving() {
-    let place = tempfile::tempdir().unwrap();
+fn modules_are_served_although_logs_and_caches_cannot_be_written() {
+    let directory = tempfile::tempdir().unwrap();
     // A directory in the place of the log.
-    let access_log = place.path().join("access.log");
+    let access_log = directory.path().join("access.log");
     fs::create_dir(&access_log).unwrap();
     let arguments = vec!["--access-log".to_owned(), access_log.display().to_string()];
     let mut node = Node::prepare(Setup { arguments, ..Setup::default() });
+
     // Files in the place of directories.
     let agent = node.data_dir().join("agent");
     for name in ["logs", "compiled"] {
         obstruct(&agent.join(name));
     }
+
     node.boot();
     node.deploy(&probe("web", "env = { VERSION = \"1\" }")).succeeded();
     assert_eq!(node.text("web", "/version").trim(), "1");
-    wait_until("the status to say what cannot be written", WAIT_TIMEOUT, || {
+    wait_until("the unwritable paths in the status", WAIT_TIMEOUT, || {
         let status = node.orca(&["status"]).stdout;
-        ["access.log", "agent/logs", "agent/compiled"].iter().all(|what| status.contains(what))
+        ["access.log", "agent/logs", "agent/compiled"].iter().all(|path| status.contains(path))
     });
     let doctor = node.orca(&["doctor"]);
     assert!(doctor.stdout.contains("it cannot write the access log"), "{doctor}");
@@ -46,7 +48,7 @@ fn logs_and_caches_that_cannot_be_written_keep_no_module_from_serving() {
 }
 
 #[test]
-fn what_replaced_and_failed_replicas_logged_is_read_after_they_are_gone() {
+fn logs_of_replaced_and_failed_replicas_remain_readable() {
     requires_docker!();
     let node = Node::start();
     let web = node.name("web");
@@ -54,19 +56,23 @@ fn what_replaced_and_failed_replicas_logged_is_read_after_they_are_gone() {
     node.deploy(&container("web", "2", "")).succeeded();
     let failed = node.deploy(&container("web", "2", "env = { EXIT_AT_START = \"7\" }"));
     assert!(failed.code != 0, "{failed}");
-    let told = "fatal: told to exit with 7 at start";
+
+    let fatal_line = "fatal: told to exit with 7 at start";
     wait_until("the failed replica to be removed", WAIT_TIMEOUT, || {
         node.status("web")["replicas"].as_array().is_some_and(|replicas| replicas.len() == 1)
     });
+
     let logs = node.orca(&["logs", &web, "--since", "1h"]);
-    let at = |words: &str| logs.stdout.find(words).unwrap_or_else(|| panic!("{words:?} is missing: {logs}"));
-    let [first, second, third] = ["version 1 listening on", "version 2 listening on", told].map(at);
+    let [first, second, third] =
+        ["version 1 listening on", "version 2 listening on", fatal_line].map(|words| position_in_output(&logs, words));
     assert!(first < second && second < third, "{logs}");
+
     let line = logs.stdout.lines().find(|line| line.contains("version 1 listening")).unwrap();
-    assert!(line.contains("r1"), "whose it is: {line}");
-    let of_one = node.orca(&["logs", &web, "--replica", "r1"]);
-    assert!(of_one.stdout.contains("version 1 listening on"), "{of_one}");
-    assert!(!of_one.stdout.contains("version 2"), "{of_one}");
+    assert!(line.contains("r1"), "the line names its replica: {line}");
+    let first_replica_logs = node.orca(&["logs", &web, "--replica", "r1"]);
+    assert!(first_replica_logs.stdout.contains("version 1 listening on"), "{first_replica_logs}");
+    assert!(!first_replica_logs.stdout.contains("version 2"), "{first_replica_logs}");
+
     // The same applies to a module.
     node.deploy(&probe("mod", "env = { VERSION = \"1\" }")).succeeded();
     node.deploy(&probe("mod", "env = { VERSION = \"2\" }")).succeeded();
@@ -75,19 +81,24 @@ fn what_replaced_and_failed_replicas_logged_is_read_after_they_are_gone() {
     assert_eq!(starts, 2, "{logs}");
 }
 
+fn position_in_output(logs: &Ran, words: &str) -> usize {
+    logs.stdout.find(words).unwrap_or_else(|| panic!("{words:?} is missing: {logs}"))
+}
+
 #[test]
-fn a_disk_that_hangs_is_told_by_health_and_why() {
+fn a_hung_disk_is_reported_by_health_and_why() {
     let node = Node::start();
     node.deploy(&probe("web", "env = { VERSION = \"1\" }")).succeeded();
     // A write to a pipe without a reader blocks, as on a hung disk.
     let check = node.data_dir().join("disk-check");
     drop(fs::remove_file(&check));
     assert!(Command::new("mkfifo").arg(&check).status().unwrap().success());
-    wait_until("health to tell that the disk hangs", WAIT_TIMEOUT, || !node.is_healthy());
+    wait_until("the health check to fail", WAIT_TIMEOUT, || !node.is_healthy());
+
     let why = node.orca(&["why", &node.name("web")]);
     assert!(why.stdout.contains("has not answered for"), "{why}");
-    assert_eq!(node.text("web", "/version").trim(), "1", "what runs goes on");
+    assert_eq!(node.text("web", "/version").trim(), "1", "running services are still served");
     drop(fs::read(&check).unwrap());
     fs::remove_file(&check).unwrap();
-    wait_until("health to be well again", WAIT_TIMEOUT, || node.is_healthy());
+    wait_until("the health check to pass again", WAIT_TIMEOUT, || node.is_healthy());
 }

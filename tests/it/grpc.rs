@@ -1,5 +1,5 @@
-//! gRPC by the gRPC project's own library on both sides of the proxy: `tests/clients/grpc_calls.py`. The replicas run this
-//! machine's Python, since an image of it would be many times larger than all others together.
+//! Tests gRPC with the gRPC project's own library on both sides of the proxy (`tests/clients/grpc_calls.py`). The replicas
+//! run this machine's Python, because an image with it would be many times larger than all other test images together.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +14,7 @@ const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
 const CALLS_PER_SECOND: u64 = 300;
 
 /// A service of gRPC servers. `version` does not affect their behaviour.
-fn calls(version: u32) -> String {
+fn grpc_service(version: u32) -> String {
     let mut service = format!(
         "[[service]]\nname = \"calls\"\nimage = \"orca-test/bare:1\"\nport = 5000\nreplicas = 2\nroutes = [\"/*\"]\n\
          protocol = \"h2c\"\nreadiness = {{ grpc = true }}\nenv = {{ VERSION = \"{version}\" }}\n\
@@ -26,32 +26,33 @@ fn calls(version: u32) -> String {
     service
 }
 
-fn client(node: &Node, command: &str, more: &[&str]) -> Running {
+fn start_client(node: &Node, command: &str, extra: &[&str]) -> Running {
     let mut client = Command::new(PYTHON);
-    client.arg(Path::new(CLIENTS).join("grpc_calls.py")).arg(command).arg(node.proxy().to_string()).args(more);
+    client.arg(Path::new(CLIENTS).join("grpc_calls.py")).arg(command).arg(node.proxy().to_string()).args(extra);
     Running::start(client, b"")
 }
 
-fn start() -> Node {
+fn start_node() -> Node {
     let node = Node::start();
     let settings = node.directory().join("cluster.toml");
     std::fs::write(&settings, format!("[policy]\nallow_host = [\"/usr\", \"{CLIENTS}\"]\n")).unwrap();
     node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
-    node.deploy(&calls(1)).succeeded();
+    node.deploy(&grpc_service(1)).succeeded();
     node
 }
 
 #[test]
 fn every_kind_of_call_works_and_an_update_costs_none() {
     requires_docker!();
-    let node = start();
-    client(&node, "check", &[]).end().succeeded();
+    let node = start_node();
+    start_client(&node, "check", &[]).end().succeeded();
 
-    let load = client(&node, "load", &[&CALLS_PER_SECOND.to_string(), "15"]);
-    let deployed: Ran = node.deploy(&calls(2));
-    let ended: Value = load.end().succeeded().json();
+    let load = start_client(&node, "load", &[&CALLS_PER_SECOND.to_string(), "15"]);
+    let deployed: Ran = node.deploy(&grpc_service(2));
+    let summary: Value = load.end().succeeded().json();
     assert_eq!(deployed.code, 0, "{deployed}");
-    assert_eq!(ended["ended"], serde_json::json!({ "OK": CALLS_PER_SECOND * 15 }), "{ended}\n{deployed}");
+    assert_eq!(summary["ended"], serde_json::json!({ "OK": CALLS_PER_SECOND * 15 }), "{summary}\n{deployed}");
+
     let receipt = node.last_receipt("calls");
     assert!(receipt["during"]["requests"].as_u64() > Some(0), "{receipt}");
     assert_eq!((&receipt["during"]["errors"], &receipt["during"]["cut"]), (&0.into(), &0.into()), "{receipt}");

@@ -1,4 +1,4 @@
-//! From a domain in a file to a page that browsers accept: a real server, and `pebble` as the certificate authority.
+//! A domain in a service file is served over trusted HTTPS, with a real server and `pebble` as the CA.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -30,8 +30,8 @@ impl Site {
             ..Setup::default()
         });
         let IpAddr::V4(address) = node.proxy().ip() else { unreachable!("nodes of tests have IPv4 addresses") };
-        let ports = (node.proxy().port(), https.port());
-        let mut pebble = Pebble::start(pebble::Setup { address, http: ports.0, tls: ports.1, bad_nonces: 0 });
+        let setup = pebble::Setup { address, http: node.proxy().port(), tls: https.port(), bad_nonces: 0 };
+        let mut pebble = Pebble::start(setup);
         if let Some(dns) = dns {
             pebble.use_dns(dns.address());
             node.orca_with_input(&["secrets", "set", "TSIG_KEY", "--settings"], knot::KEY).succeeded();
@@ -47,11 +47,11 @@ impl Site {
     }
 
     /// The response for a client that trusts only this CA; `None` if it does not trust the server.
-    fn get(&self, authority: &str, host: &str, path: &str) -> Option<String> {
+    fn get(&self, ca_file: &str, host: &str, path: &str) -> Option<String> {
         let resolve = format!("{host}:{}:{}", self.https.port(), Ipv4Addr::LOCALHOST);
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--fail", "--max-time", "10", "--resolve", &resolve, "--cacert"])
-            .arg(self.file(authority));
+            .arg(self.file(ca_file));
         let output = curl.arg(format!("https://{host}:{}{path}", self.https.port())).output().unwrap();
         output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
     }
@@ -66,18 +66,19 @@ fn a_domain_is_served_under_a_certificate_that_browsers_accept() {
     let site = Site::start(None);
     let node = &site.node;
     let deploying = node.start_deploy(&probe("web", "[service.env]\nVERSION = \"1\"\n"), &[]);
-    wait_until("the first answer under the authority's certificate", WAIT_TIMEOUT, || {
-        site.get("ca.pem", "web.test", "/version").is_some_and(|answer| answer.trim() == "1")
+    wait_until("the first response with the CA's certificate", WAIT_TIMEOUT, || {
+        site.get("ca.pem", "web.test", "/version").is_some_and(|response| response.trim() == "1")
     });
     deploying.end().succeeded();
 
     node.orca(&["status", "web"]).succeeded().prints(&[&format!("https://web.test:{}/", site.https.port())]);
     let plain = request(node.proxy(), "GET", "/version", &[("host", "web.test")], b"").unwrap();
-    assert_eq!(plain.status, 308, "now that clients trust it");
+    assert_eq!(plain.status, 308, "HTTP is redirected once the certificate is trusted");
+
     let certs = node.json(&["certs"]);
-    let of = &certs["certificates"][0];
-    assert_eq!((of["host"].as_str(), of["origin"].as_str()), (Some("web.test"), Some("acme")));
-    assert!(of["issuer"].as_str().unwrap().starts_with("Pebble Intermediate"), "{of}");
+    let certificate = &certs["certificates"][0];
+    assert_eq!((certificate["host"].as_str(), certificate["origin"].as_str()), (Some("web.test"), Some("acme")));
+    assert!(certificate["issuer"].as_str().unwrap().starts_with("Pebble Intermediate"), "{certificate}");
     let listed = node.orca(&["certs"]).succeeded();
     assert!(listed.stdout.contains("web.test") && listed.stdout.contains("renews in"), "{listed}");
 
@@ -98,7 +99,7 @@ fn a_wildcard_is_served_with_a_certificate_from_dns_01() {
     let service = probe("web", "[service.env]\nVERSION = \"1\"\n").replace("web.test", "*.web.test");
     site.node.deploy(&service).succeeded();
     wait_until("a response with the wildcard certificate", WAIT_TIMEOUT, || {
-        site.get("ca.pem", "any.web.test", "/version").is_some_and(|answer| answer.trim() == "1")
+        site.get("ca.pem", "any.web.test", "/version").is_some_and(|response| response.trim() == "1")
     });
     let certs = site.node.json(&["certs"]);
     let listed = &certs["certificates"][0];

@@ -18,10 +18,10 @@ use std::{fs, thread};
 use orca_test_bed::{Init, Part};
 use serde_json::json;
 
-use crate::support::{Cluster, Registry, Running, WAIT_TIMEOUT, docker, wait_until};
+use crate::support::{Cluster, Ran, Registry, Running, WAIT_TIMEOUT, docker, wait_until};
 
 /// The directory with the unpacked Debian packages of Docker and containerd.
-const DOCKER: &str = "ORCA_TEST_DOCKER_ROOT";
+const DOCKER_ROOT_VARIABLE: &str = "ORCA_TEST_DOCKER_ROOT";
 const DOCKER_PROGRAMS: [&str; 6] = [
     "usr/sbin/dockerd",
     "usr/sbin/docker-proxy",
@@ -62,7 +62,8 @@ impl RegistryProxy {
     /// Returns the address for the machines.
     fn listen(&self, cluster: &Cluster) -> String {
         let listener = TcpListener::bind((cluster.bed().host(), 0)).unwrap();
-        let (address, proxy) = (listener.local_addr().unwrap().to_string(), self.clone());
+        let address = listener.local_addr().unwrap().to_string();
+        let proxy = self.clone();
         thread::spawn(move || {
             for client in listener.incoming() {
                 let proxy = proxy.clone();
@@ -99,27 +100,31 @@ impl RegistryProxy {
 
 #[test]
 fn images_are_copied_pinned_and_removed_in_both_stores() {
-    let begun = Instant::now();
-    let log = |step: &str| eprintln!("{:>6.1?} {step}", begun.elapsed());
+    let start_time = Instant::now();
     let _images = HostImages;
     let cluster = start();
-    log("started");
+    log_step(start_time, "started");
     check_push(&cluster);
-    log("push");
+    log_step(start_time, "push");
     check_copies_between_stores(&cluster);
-    log("copies between the stores");
+    log_step(start_time, "copies between the stores");
     check_registry(&cluster);
-    log("a registry");
+    log_step(start_time, "a registry");
     check_cleanup(&cluster);
-    log("cleanup");
+    log_step(start_time, "cleanup");
     check_build(&cluster);
-    log("a build with buildx");
+    log_step(start_time, "a build with buildx");
+}
+
+fn log_step(start_time: Instant, step: &str) {
+    eprintln!("{:>6.1?} {step}", start_time.elapsed());
 }
 
 fn start() -> Cluster {
-    let packages = std::env::var(DOCKER).expect("`cargo xtask long images` sets the variable");
+    let packages = std::env::var(DOCKER_ROOT_VARIABLE).expect("`cargo xtask long images` sets the variable");
     let cluster = Cluster::machines(2, Init::Idle);
-    let (first, second) = (cluster.machine(1), cluster.machine(2));
+    let first = cluster.machine(1);
+    let second = cluster.machine(2);
     let mut config = json!({"live-restore": true, "insecure-registries": [format!("{}/32", cluster.bed().host())]});
     cluster.write(1, "/etc/docker/daemon.json", config.to_string());
     cluster.run(1, &["sh", "-ec", "kill -HUP $(cat /run/docker.pid)"]).succeeded();
@@ -127,6 +132,7 @@ fn start() -> Cluster {
     cluster.write(2, "/etc/docker/daemon.json", config.to_string());
     cluster.shell(2, "mkdir -p /usr/libexec/docker/cli-plugins");
     second.kill(Part::Machine).unwrap();
+
     for program in DOCKER_PROGRAMS {
         second.replace_file(program, &Path::new(&packages).join(program)).unwrap();
     }
@@ -142,52 +148,55 @@ fn start() -> Cluster {
 }
 
 fn check_push(cluster: &Cluster) {
-    run_here(&commit("orca-test/app:1", BASE, 0, BASE_BYTES));
+    run_on_host(&commit_script("orca-test/app:1", BASE, 0, BASE_BYTES));
     for version in [1, 2] {
-        run_here(&commit(BASE, IMAGE, version, 100));
-        let before = received(cluster);
+        run_on_host(&commit_script(BASE, IMAGE, version, 100));
+        let before = received_bytes(cluster);
         let pushed = cluster.orca_from_here(&["push", IMAGE, "--json"], "").succeeded().json();
         assert_eq!(pushed["nodes"], json!(["n1", "n2"]));
-        let after = received(cluster);
+        let after = received_bytes(cluster);
         for bytes in [pushed["bytes_sent"].as_u64().unwrap(), after[0] - before[0], after[1] - before[1]] {
             let expected = if version == 1 { BASE_BYTES..u64::MAX } else { 1..BASE_BYTES / 20 };
             assert!(expected.contains(&bytes), "version {version}: {bytes} bytes");
         }
         cluster.deploy(1, &service("web", IMAGE, "replicas = 2")).succeeded();
-        assert_eq!(running(cluster, "web"), [[version], [version]]);
+        assert_eq!(running_versions(cluster, "web"), [[version], [version]]);
         cluster.orca(1, &["status", "it/web", "--json"]).succeeded().prints(&[pushed["content"].as_str().unwrap()]);
-        assert_eq!(received(cluster), after, "both nodes had the image");
+        assert_eq!(received_bytes(cluster), after, "both nodes had the image");
     }
 }
 
 fn check_copies_between_stores(cluster: &Cluster) {
     for (builder, receiver, version) in [(2, 0, 3), (1, 1, 4)] {
-        cluster.run(builder, &["sh", "-ec", &commit(IMAGE, IMAGE, version, 100)]).succeeded();
-        let before = received(cluster)[receiver];
+        cluster.run(builder, &["sh", "-ec", &commit_script(IMAGE, IMAGE, version, 100)]).succeeded();
+        let before = received_bytes(cluster)[receiver];
         cluster.deploy(1, &service("web", IMAGE, "replicas = 2")).succeeded();
-        assert_eq!(running(cluster, "web"), [[version], [version]]);
-        let bytes = received(cluster)[receiver] - before;
+        assert_eq!(running_versions(cluster, "web"), [[version], [version]]);
+        let bytes = received_bytes(cluster)[receiver] - before;
         assert!((1..BASE_BYTES / 20).contains(&bytes), "version {version}: {bytes} bytes");
     }
+
     let redeployed = cluster.orca(1, &["redeploy", "it/web"]).succeeded();
     assert!(redeployed.to_string().contains("using the node's cached image"), "{redeployed}");
-    assert_eq!(running(cluster, "web"), [[4], [4]]);
+    assert_eq!(running_versions(cluster, "web"), [[4], [4]]);
 }
 
 fn check_registry(cluster: &Cluster) {
     let registry = Registry::start(None);
     for version in [11, 12] {
         let name = format!("{}/api:{version}", registry.address);
-        run_here(&commit(BASE, &name, version, 100));
+        run_on_host(&commit_script(BASE, &name, version, 100));
         docker(&["push", &name]);
     }
+
     let first_node = cluster.machine(1).address().into();
     let proxy = RegistryProxy { upstream: registry.address.clone(), first_node, status: Arc::default() };
     let address = proxy.listen(cluster);
 
     cluster.deploy(1, &service("api", &format!("{address}/api:main"), "replicas = 2")).succeeded();
-    let [first, second] = running(cluster, "api");
+    let [first, second] = running_versions(cluster, "api");
     assert!(first.len() == 1 && first == second, "one revision runs {first:?} and {second:?}");
+
     // n2 had the base layers in another compression, so it reads the image's command from a temporary container.
     let temporary = cluster.run(2, &["docker", "ps", "--all", "--quiet", "--filter", "label=orca.inspection"]);
     assert_eq!(temporary.succeeded().stdout.trim(), "");
@@ -202,43 +211,71 @@ fn check_registry(cluster: &Cluster) {
             let output = format!("{}{}", redeployed.stdout, redeployed.stderr);
             assert!(redeployed.code != 0 && causes.iter().any(|cause| output.contains(cause)), "{redeployed}");
             assert!(redeployed.took < Duration::from_secs(30), "{redeployed}");
-            assert_eq!(running(cluster, &format!("on-n{node}")).concat(), [11]);
+            assert_eq!(running_versions(cluster, &format!("on-n{node}")).concat(), [11]);
         }
     }
 }
 
 fn check_cleanup(cluster: &Cluster) {
-    let has = |node: u8, version: u32| {
-        let filter = format!("label=version={version}");
-        !cluster.run(node, &["docker", "images", "--all", "--quiet", "--filter", &filter]).succeeded().stdout.is_empty()
-    };
     cluster.orca(1, &["cleanup", "--recent"]).succeeded();
     cluster.orca(1, &["rollback", "it/web"]).succeeded();
-    assert_eq!(running(cluster, "web"), [[3], [3]]);
+    assert_eq!(running_versions(cluster, "web"), [[3], [3]]);
 
     for name in ["it/web", "it/api"] {
         cluster.orca(1, &["rm", "-y", name]).succeeded();
     }
     cluster.orca(1, &["cleanup", "--recent", "--dry-run"]).succeeded().prints(&["would remove"]);
-    assert!(has(1, 1) && has(2, 1));
+    assert!(has_image(cluster, 1, 1) && has_image(cluster, 2, 1));
+
     // The image that was built on n1 loses its name, so Orca's tag is its last one.
     cluster.run(1, &["docker", "rmi", IMAGE]).succeeded();
     cluster.orca(1, &["cleanup", "--recent"]).succeeded();
     for (node, version) in [(1, 1), (2, 1), (1, 3), (2, 4), (1, 12), (2, 12)] {
-        assert!(!has(node, version), "n{node} still has version {version}, which Orca brought");
+        assert!(!has_image(cluster, node, version), "n{node} still has version {version}, which Orca brought");
     }
+
     for (node, version) in [(2, 3), (1, 4), (1, 11), (2, 11)] {
-        assert!(has(node, version), "n{node} has lost version {version}");
+        assert!(has_image(cluster, node, version), "n{node} has lost version {version}");
     }
+
     let tags = cluster.run(1, &["docker", "images", "--format", "{{.Repository}}:{{.Tag}}"]).succeeded().stdout;
     assert!(tags.contains("orca-test/app:1") && !tags.contains("/used:"), "{tags}");
+}
+
+fn has_image(cluster: &Cluster, node: u8, version: u32) -> bool {
+    let filter = format!("label=version={version}");
+    !cluster.run(node, &["docker", "images", "--all", "--quiet", "--filter", &filter]).succeeded().stdout.is_empty()
 }
 
 fn check_build(cluster: &Cluster) {
     cluster.load_images(&["orca-test/busybox:1"]);
     cluster.orca_from_here(&["secrets", "set", "TOKEN", "--project", "it"], "a build secret").succeeded();
-    let deploy = |step: &str| {
-        let service = r#"
+
+    deploy_with_build_step(
+        cluster,
+        "--mount=type=secret,id=token echo $GREETING $(wc -c </run/secrets/token) >/tmp/index.html",
+    )
+    .succeeded();
+    assert_eq!(fetch_page(cluster).trim(), "hello 14");
+    assert_eq!(running_versions(cluster, "built"), [vec![], vec![20]]);
+    assert_ne!(cluster.shell(1, "docker images --quiet --filter label=version=20"), "", "n1 has no copy");
+
+    for (step, cause) in [("false", "exit code: 1"), ("--network=host true", "network")] {
+        let failed = deploy_with_build_step(cluster, step);
+        assert!(failed.code != 0 && failed.stderr.contains(cause), "{failed}");
+        assert_eq!(fetch_page(cluster).trim(), "hello 14");
+    }
+
+    cluster.orca(1, &["cleanup", "--recent"]).succeeded();
+    assert_eq!(fetch_page(cluster).trim(), "hello 14");
+}
+
+fn fetch_page(cluster: &Cluster) -> String {
+    cluster.shell(1, "curl -fsS --noproxy '*' -H 'Host: built.test' http://127.0.0.1/")
+}
+
+fn deploy_with_build_step(cluster: &Cluster, step: &str) -> Ran {
+    let service = r#"
             project = "it"
             [[service]]
             name = "built"
@@ -247,32 +284,17 @@ fn check_build(cluster: &Cluster) {
             placement.node = "n2"
             build = { target = "site", args = { GREETING = "hello" }, secrets = { token = "${secrets.TOKEN}" } }
         "#;
-        let dockerfile = format!(
-            "FROM orca-test/busybox:1 AS site\nARG GREETING\nLABEL version=20\nRUN {step}\n\
+    let dockerfile = format!(
+        "FROM orca-test/busybox:1 AS site\nARG GREETING\nLABEL version=20\nRUN {step}\n\
              CMD [\"httpd\", \"-f\", \"-h\", \"/tmp\"]\nFROM orca-test/busybox:1\nRUN false\n"
-        );
-        cluster.write(1, "/srv/built/service.toml", service);
-        cluster.write(1, "/srv/built/Dockerfile", dockerfile);
-        cluster.orca(1, &["deploy", "-y", "-f", "/srv/built"])
-    };
-    let page = || cluster.shell(1, "curl -fsS --noproxy '*' -H 'Host: built.test' http://127.0.0.1/");
-
-    deploy("--mount=type=secret,id=token echo $GREETING $(wc -c </run/secrets/token) >/tmp/index.html").succeeded();
-    assert_eq!(page().trim(), "hello 14");
-    assert_eq!(running(cluster, "built"), [vec![], vec![20]]);
-    assert_ne!(cluster.shell(1, "docker images --quiet --filter label=version=20"), "", "n1 has no copy");
-
-    for (step, cause) in [("false", "exit code: 1"), ("--network=host true", "network")] {
-        let failed = deploy(step);
-        assert!(failed.code != 0 && failed.stderr.contains(cause), "{failed}");
-        assert_eq!(page().trim(), "hello 14");
-    }
-    cluster.orca(1, &["cleanup", "--recent"]).succeeded();
-    assert_eq!(page().trim(), "hello 14");
+    );
+    cluster.write(1, "/srv/built/service.toml", service);
+    cluster.write(1, "/srv/built/Dockerfile", dockerfile);
+    cluster.orca(1, &["deploy", "-y", "-f", "/srv/built"])
 }
 
 /// A script that adds a layer of random bytes to an image, and labels the result with its version.
-fn commit(base: &str, name: &str, version: u32, bytes: u64) -> String {
+fn commit_script(base: &str, name: &str, version: u32, bytes: u64) -> String {
     format!(
         "file=$(mktemp); head -c {bytes} /dev/urandom >$file; container=$(docker create {base})
          docker cp $file $container:/layer-{version}; rm $file
@@ -281,7 +303,7 @@ fn commit(base: &str, name: &str, version: u32, bytes: u64) -> String {
 }
 
 #[track_caller]
-fn run_here(script: &str) {
+fn run_on_host(script: &str) {
     let mut command = Command::new("sh");
     command.args(["-ec", script]);
     Running::start(command, b"").end().succeeded();
@@ -292,7 +314,7 @@ fn service(name: &str, image: &str, keys: &str) -> String {
 }
 
 /// The versions of a service's containers on each node.
-fn running(cluster: &Cluster, service: &str) -> [Vec<u32>; 2] {
+fn running_versions(cluster: &Cluster, service: &str) -> [Vec<u32>; 2] {
     let filter = format!("label=orca.service=it/{service}");
     NODES.map(|node| {
         let listed = cluster.run(node, &["docker", "ps", "--filter", &filter, "--format", "{{.Label \"version\"}}"]);
@@ -301,7 +323,7 @@ fn running(cluster: &Cluster, service: &str) -> [Vec<u32>; 2] {
 }
 
 /// The bytes of all images that each node has received, according to its log.
-fn received(cluster: &Cluster) -> [u64; 2] {
+fn received_bytes(cluster: &Cluster) -> [u64; 2] {
     NODES.map(|node| {
         let log = fs::read_to_string(cluster.machine(node).orca_log()).unwrap();
         let words = log.lines().filter(|line| line.contains("received an image")).flat_map(str::split_whitespace);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::{Node, Setup};
 
@@ -12,7 +12,8 @@ fn the_hello_template_serves_a_request_as_written() {
     let written = node.json(&["init", "hello", "--file", "demo/service.toml"]);
     assert_eq!(written["file"], "demo/service.toml");
     assert_eq!(written["next"], json!(["orca up demo/service.toml"]));
-    let (data, control) = (node.data_dir(), node.control().to_string());
+    let data = node.data_dir();
+    let control = node.control().to_string();
     node.orca(&["up", "demo/service.toml", "--no-follow", "--data-dir", data.to_str().unwrap(), "--listen", &control])
         .succeeded();
     assert!(node.text("any", "/").contains("Hello from Orca"));
@@ -26,6 +27,7 @@ fn every_template_passes_plan_after_the_printed_steps() {
     let templates = listed["templates"].as_array().unwrap();
     let names: Vec<&str> = templates.iter().map(|template| template["name"].as_str().unwrap()).collect();
     assert!(names.contains(&"supabase"), "{listed}");
+
     // The module that `cargo build` would write.
     let release = node.directory().join("demo-wasm/target/wasm32-wasip2/release");
     fs::create_dir_all(&release).unwrap();
@@ -47,9 +49,8 @@ fn every_template_passes_plan_after_the_printed_steps() {
 #[test]
 fn a_generated_secret_is_kept_when_the_command_is_repeated() {
     let node = Node::start();
-    let generate = |names: &[&str]| node.json(&[&["secrets", "generate", "--project", "shop"], names].concat());
-    assert_eq!(generate(&["A"])["generated"], json!(["shop/A"]));
-    let repeated = generate(&["A", "B"]);
+    assert_eq!(generate_secrets(&node, &["A"])["generated"], json!(["shop/A"]));
+    let repeated = generate_secrets(&node, &["A", "B"]);
     assert_eq!((&repeated["kept"], &repeated["generated"]), (&json!(["shop/A"]), &json!(["shop/B"])));
     assert_eq!(node.json(&["secrets", "list", "--project", "shop"])["secrets"][0]["version"], 1);
 
@@ -58,10 +59,15 @@ fn a_generated_secret_is_kept_when_the_command_is_repeated() {
     node.orca(&["secrets", "generate", "shop/D", "--length", "8"]).exited(2);
 }
 
+fn generate_secrets(node: &Node, names: &[&str]) -> Value {
+    node.json(&[&["secrets", "generate", "--project", "shop"], names].concat())
+}
+
 #[test]
 fn the_hello_template_does_not_replace_a_different_module() {
     let node = Node::prepare(Setup::default());
-    let (module, service) = (node.directory().join("hello.wasm"), node.directory().join("service.toml"));
+    let module = node.directory().join("hello.wasm");
+    let service = node.directory().join("service.toml");
     fs::write(&module, "mine").unwrap();
     node.orca(&["init", "hello", "--force"]).exited(2).says(&["hello.wasm already exists"]);
     assert_eq!(fs::read_to_string(&module).unwrap(), "mine");

@@ -56,55 +56,66 @@ fn an_earlier_unit_is_migrated_and_then_supports_backups_file_owners_and_host_mo
     machines.deploy(1, &container("web", "1", web)).succeeded();
     sh("orca doctor").exited(1).prints(&["is outdated", "orca install-service && systemctl restart orca"]);
 
-    let state = "docker ps --quiet --filter label=orca.service=it/web";
-    let before = sh(state).succeeded().stdout;
-    let kept = ["--label zone=a", &format!("--listen {listen}"), "--trusted-proxy 10.0.0.0/8"];
-    sh("orca install-service").succeeded().says(&kept).says(&["Kept from", "systemctl restart orca"]);
+    let list_containers = "docker ps --quiet --filter label=orca.service=it/web";
+    let before = sh(list_containers).succeeded().stdout;
+    let kept_options = ["--label zone=a", &format!("--listen {listen}"), "--trusted-proxy 10.0.0.0/8"];
+    sh("orca install-service").succeeded().says(&kept_options).says(&["Kept from", "systemctl restart orca"]);
+
     // The process of the earlier unit can still write its files.
     sh("echo x | orca secrets set A && orca install-service").succeeded().says(&["systemctl restart orca"]);
     sh("systemctl restart orca").succeeded();
     wait_until("a clean report of the doctor", WAIT_TIMEOUT, || sh("orca doctor").code == 0);
     wait_until("eBPF on the exposed port", WAIT_TIMEOUT, || sh("orca dataplane").stdout.contains("in the kernel"));
-    sh("orca install-service").succeeded().says(&kept).says(&["nothing has changed"]);
-    assert_eq!(sh(state).succeeded().stdout, before);
+
+    sh("orca install-service").succeeded().says(&kept_options).says(&["nothing has changed"]);
+    assert_eq!(sh(list_containers).succeeded().stdout, before);
     assert_eq!(get(&machines, 1, "web", "/file?/x/f").as_deref(), Some("ok"));
-    let left =
+
+    let list_leftovers =
         "find /var/lib/orca /etc/orca /sys/fs/bpf/orca -user orca; find /etc/sysusers.d /etc/tmpfiles.d -name 'orca*'";
-    assert_eq!(sh(left).succeeded().stdout, "");
+    assert_eq!(sh(list_leftovers).succeeded().stdout, "");
 
     sh("install -d -m 750 -o 1000 /home/u && mkdir /home/u/media && printf ok > /home/u/media/f").succeeded();
-    let settings = |repository: &str| {
-        let text = format!("[policy]\nallow_host = [\"/home/u/media\"]\n[backup]\nrepository = \"{repository}\"\n");
-        sh(&format!("echo '{text}' > cluster.toml && orca deploy -y -f cluster.toml")).succeeded();
-    };
-    settings("/mnt/backups");
+    deploy_backup_settings(&machines, "/mnt/backups");
     let db = "user = \"999:998\"\nfile = [{ path = \"/x/f\", content = \"ok\", mode = \"0400\", owner = \"999:998\" }]\n\
               volume = [{ name = \"data\", path = \"/data\" }, { host = \"/home/u/media\", path = \"/media\" }]";
     machines.deploy(1, &container("db", "1", db)).succeeded();
+
     for path in ["/file?/x/f", "/file?/media/f"] {
         assert_eq!(get(&machines, 1, "db", path).as_deref(), Some("ok"), "{path}");
     }
-    let in_volume = |script: &str| {
-        sh(&format!("cd $(docker volume inspect -f '{{{{.Mountpoint}}}}' $(docker volume ls -q)); {script}"))
-            .succeeded()
-    };
-    in_volume("mkdir d && echo row > d/f && chown -R 999:998 . && chmod 700 . && chmod 775 d && chmod 664 d/f");
+    run_in_volume(
+        &machines,
+        "mkdir d && echo row > d/f && chown -R 999:998 . && chmod 700 . && chmod 775 d && chmod 664 d/f",
+    );
     sh("orca backup create").succeeded();
-    settings("/var/backups/orca");
+    deploy_backup_settings(&machines, "/var/backups/orca");
     sh("orca backup create").succeeded();
-    in_volume("rm -r d");
+    run_in_volume(&machines, "rm -r d");
     sh("orca -y backup restore db").succeeded();
-    let restored = in_volume("stat -c '%u:%g %a' . d d/f; cat d/f").stdout;
+    let restored = run_in_volume(&machines, "stat -c '%u:%g %a' . d d/f; cat d/f").stdout;
     assert_eq!(restored, "999:998 700\n999:998 775\n999:998 664\nrow\n");
 
     let containers = sh("docker ps --quiet").succeeded().stdout;
     sh("orca uninstall --purge").exited(2).says(&["confirmation is required"]);
-    sh("systemctl is-active orca && orca uninstall").succeeded().prints(&kept);
-    let left = "ip route show table local root 10.212.0.0/16; ls /sys/fs/bpf /etc/systemd/system | grep orca || true";
-    assert_eq!(sh(left).succeeded().stdout, "");
+    sh("systemctl is-active orca && orca uninstall").succeeded().prints(&kept_options);
+    let list_leftovers =
+        "ip route show table local root 10.212.0.0/16; ls /sys/fs/bpf /etc/systemd/system | grep orca || true";
+    assert_eq!(sh(list_leftovers).succeeded().stdout, "");
     assert_eq!(sh("docker ps --quiet").succeeded().stdout, containers);
+
     sh("test -d /var/lib/orca/raft && orca -y uninstall --purge && ls /etc/orca/unseal.key.*").succeeded();
     assert_eq!(sh("ls -A /var/lib/orca").succeeded().stdout, "");
+}
+
+fn run_in_volume(machines: &Cluster, script: &str) -> Ran {
+    sh(machines, 1, &format!("cd $(docker volume inspect -f '{{{{.Mountpoint}}}}' $(docker volume ls -q)); {script}"))
+        .succeeded()
+}
+
+fn deploy_backup_settings(machines: &Cluster, repository: &str) {
+    let text = format!("[policy]\nallow_host = [\"/home/u/media\"]\n[backup]\nrepository = \"{repository}\"\n");
+    sh(machines, 1, &format!("echo '{text}' > cluster.toml && orca deploy -y -f cluster.toml")).succeeded();
 }
 
 #[test]
@@ -112,33 +123,32 @@ fn a_user_installs_a_cluster_behind_ufw() {
     requires_machines!();
     let machines = Cluster::machines(3, Init::Systemd);
     let sh = |number, script: &str| sh(&machines, number, script);
-    let as_user = |number, script: &str| machines.run(number, &["runuser", "-u", "anna", "--", "sh", "-ec", script]);
     for number in 1..=3 {
         let sudo = "printf 'Defaults logfile=/root/sudo.log\\nanna ALL=(ALL) NOPASSWD: ALL\\n' > /etc/sudoers.d/anna";
         sh(number, &format!("useradd -m anna && {sudo} && ufw allow 80/tcp && ufw --force enable")).succeeded();
     }
-    as_user(1, "orca install-service").succeeded().says(&[
+
+    run_as_user(&machines, 1, "orca install-service").succeeded().says(&[
         "ufw allow 6880:6884/udp",
         "ufw allow 6885/udp",
         "ufw allow to 10.212.0.0/16",
     ]);
     sh(1, "orca doctor").exited(1).prints(&["ufw allow 443/tcp"]);
-    as_user(1, "orca install-service --open-firewall").succeeded();
-    let join = |role: &str| {
-        let created = as_user(1, &format!("orca token create --join {role} --json")).succeeded().json();
-        let (leader, token) = (machines.machine(1).control(), created["token"].as_str().unwrap().to_owned());
-        (format!("orca install-service --open-firewall --leader {leader} --token {token}"), token)
-    };
-    let (command, token) = join("--server");
-    as_user(2, &command).succeeded();
+    run_as_user(&machines, 1, "orca install-service --open-firewall").succeeded();
+    let (command, token) = join_command(&machines, "--server");
+    run_as_user(&machines, 2, &command).succeeded();
     let logged = sh(2, "tr -d ' \\n' < /root/sudo.log").succeeded().prints(&["install-service"]).stdout;
     assert!(!logged.contains(&token), "{logged}");
-    as_user(3, &format!("sudo {}", join("--agent").0)).succeeded().says(&["No context was saved"]);
+
+    run_as_user(&machines, 3, &format!("sudo {}", join_command(&machines, "--agent").0))
+        .succeeded()
+        .says(&["No context was saved"]);
 
     for number in [1, 2] {
         assert_eq!(sh(number, "find /home/anna ! -user anna").succeeded().stdout, "");
-        as_user(number, "orca token list && sudo orca token list").succeeded().prints(&["anna"]);
+        run_as_user(&machines, number, "orca token list && sudo orca token list").succeeded().prints(&["anna"]);
     }
+
     let key = "grep -rl 'ORCA SEALING KEY' /var/lib/orca /etc/orca";
     let key = sh(2, key).succeeded().stdout;
     assert!(key.starts_with("/etc/orca/") && key.lines().count() == 1, "{key}");
@@ -146,13 +156,30 @@ fn a_user_installs_a_cluster_behind_ufw() {
         wait_until("a clean report of the doctor", WAIT_TIMEOUT, || sh(number, "orca doctor").code == 0);
     }
 
-    let pinned = |name: &str, node: u8| container(name, "1", &format!("[service.placement]\nnode = \"n{node}\""));
-    machines.deploy(2, &[pinned("db", 1), pinned("two", 2), pinned("three", 3)].concat()).succeeded();
+    machines
+        .deploy(2, &[pinned_service("db", 1), pinned_service("two", 2), pinned_service("three", 3)].concat())
+        .succeeded();
     for caller in ["db", "two", "three"] {
         machines.orca(2, &["exec", caller, "--", "/orca-test-app", "fetch", "db:8080", "/version"]).succeeded();
     }
 
-    as_user(3, "orca uninstall").succeeded().prints(&["orca node rm"]);
+    run_as_user(&machines, 3, "orca uninstall").succeeded().prints(&["orca node rm"]);
     let rules = sh(3, "ufw show added | grep ^ufw").succeeded().stdout;
     assert_eq!(rules, "ufw allow 80/tcp\n", "only the operator's rule remains");
+}
+
+fn pinned_service(name: &str, node: u8) -> String {
+    container(name, "1", &format!("[service.placement]\nnode = \"n{node}\""))
+}
+
+fn run_as_user(machines: &Cluster, number: u8, script: &str) -> Ran {
+    machines.run(number, &["runuser", "-u", "anna", "--", "sh", "-ec", script])
+}
+
+/// Returns the command that joins a machine with this role, and the token in it.
+fn join_command(machines: &Cluster, role: &str) -> (String, String) {
+    let created = run_as_user(machines, 1, &format!("orca token create --join {role} --json")).succeeded().json();
+    let leader = machines.machine(1).control();
+    let token = created["token"].as_str().unwrap().to_owned();
+    (format!("orca install-service --open-firewall --leader {leader} --token {token}"), token)
 }

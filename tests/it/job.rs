@@ -10,12 +10,12 @@ fn release(arguments: &[&str]) -> String {
     format!("[service.release]\ncommand = {arguments:?}\n")
 }
 
-fn job(name: &str, arguments: &[&str], more: &str) -> String {
-    format!("[[job]]\nname = \"{name}\"\nimage = \"orca-test/app:1\"\ncommand = {arguments:?}\n{more}\n")
+fn job(name: &str, arguments: &[&str], extra: &str) -> String {
+    format!("[[job]]\nname = \"{name}\"\nimage = \"orca-test/app:1\"\ncommand = {arguments:?}\n{extra}\n")
 }
 
 /// The container starts of a service as reported by the engine. A container that started twice appears twice.
-fn starts(node: &Node, service: &str) -> Vec<String> {
+fn container_starts(node: &Node, service: &str) -> Vec<String> {
     let label = format!("label=orca.service={}", node.name(service));
     let until = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() + 1;
     let until = until.to_string();
@@ -38,52 +38,71 @@ fn a_migration_that_fails_leaves_the_old_revision_serving() {
     let failed = node.deploy(&container("web", "2", &release(&["exit", "3", "column is not there"])));
     eprintln!("{failed}");
     assert_eq!(failed.code, 7, "{failed}");
-    for told in ["exit code 3", "column is not there"] {
-        assert!(failed.stderr.contains(told) || failed.stdout.contains(told), "nothing of `{told}`: {failed}");
+
+    for expected in ["exit code 3", "column is not there"] {
+        assert!(
+            failed.stderr.contains(expected) || failed.stdout.contains(expected),
+            "the output lacks `{expected}`: {failed}"
+        );
         let why = node.orca(&["why", &node.name("web")]);
-        assert!(why.stdout.contains(told), "nothing of `{told}`: {why}");
+        assert!(why.stdout.contains(expected), "the output lacks `{expected}`: {why}");
     }
     assert_eq!(node.text("web", "/version").trim(), "1");
     assert_eq!(node.status("web")["replicas"][0]["id"], before[0]["id"], "the old replica was not touched");
+
     let results: Vec<Value> =
         attempts(&node, "web").iter().map(|attempt| attempt["result"]["exited"]["code"].clone()).collect();
     assert_eq!(results, [0, 3]);
 }
 
 #[test]
-fn a_migration_goes_on_once_while_the_server_is_killed() {
+fn a_migration_runs_once_although_the_server_is_killed() {
     requires_docker!();
     let mut node = Node::start();
     node.deploy(&container("web", "1", "")).succeeded();
     let second = container("web", "2", &release(&["sleep", "6000"]));
     node.deploy_with(&second, &["--detach"]).succeeded();
     let label = format!("label=orca.service={}", node.name("web"));
-    let running = || docker(&["ps", "--quiet", "--filter", &label]).lines().count();
-    wait_until("the migration to run beside the replica", WAIT_TIMEOUT, || running() == 2);
+    wait_until("the migration to run beside the replica", WAIT_TIMEOUT, || running_container_count(&label) == 2);
+
     node.kill9();
     node.boot();
     node.deploy(&second).succeeded();
     assert_eq!(node.text("web", "/version").trim(), "2");
+
     let attempts = attempts(&node, "web");
     assert_eq!(attempts.len(), 1, "{attempts:?}");
     assert_eq!(attempts[0]["result"]["exited"]["code"], 0, "{attempts:?}");
+
     // The first replica, the migration, and the replica of the new revision.
-    let name = |replica: u64| format!("orca-{}-web-r{replica}", node.project());
-    assert_eq!(starts(&node, "web"), [name(1), name(2), name(3)]);
+    assert_eq!(
+        container_starts(&node, "web"),
+        [container_name(&node, 1), container_name(&node, 2), container_name(&node, 3)]
+    );
+}
+
+fn container_name(node: &Node, replica: u64) -> String {
+    format!("orca-{}-web-r{replica}", node.project())
+}
+
+fn running_container_count(label: &str) -> usize {
+    docker(&["ps", "--quiet", "--filter", label]).lines().count()
 }
 
 #[test]
-fn a_job_ends_with_its_exit_code_and_is_tried_again_with_a_number_of_its_own() {
+fn a_job_reports_its_exit_code_and_each_retry_is_numbered() {
     requires_docker!();
     let node = Node::start();
     let jobs = [job("well", &["echo", "all is well"], ""), job("ill", &["exit", "4", "it is not"], "retries = 1")];
     node.deploy(&jobs.concat()).succeeded();
-    let well = node.orca(&["job", "run", &node.name("well")]).succeeded();
-    assert_eq!(well.stdout, "all is well\n");
-    let ill = node.orca(&["job", "run", &node.name("ill")]);
-    assert_eq!((ill.code, ill.stdout.as_str()), (4, "it is not\nit is not\n"), "{ill}");
+    let succeeded = node.orca(&["job", "run", &node.name("well")]).succeeded();
+    assert_eq!(succeeded.stdout, "all is well\n");
+
+    let failed = node.orca(&["job", "run", &node.name("ill")]);
+    assert_eq!((failed.code, failed.stdout.as_str()), (4, "it is not\nit is not\n"), "{failed}");
     let tries: Vec<Value> = attempts(&node, "ill").iter().map(|attempt| attempt["tries"].clone()).collect();
     assert_eq!(tries, [1, 2]);
+
     let logs = node.orca(&["job", "logs", &node.name("ill")]).succeeded();
     assert!(logs.stdout.contains("it is not"), "{logs}");
     let list = node.orca(&["job", "ls"]).succeeded();
@@ -91,17 +110,18 @@ fn a_job_ends_with_its_exit_code_and_is_tried_again_with_a_number_of_its_own() {
 }
 
 #[test]
-fn a_single_command_has_what_its_service_has_and_gets_none_of_its_requests() {
+fn a_one_off_command_has_the_environment_of_its_service_and_receives_no_requests() {
     requires_docker!();
     let node = Node::start();
     node.deploy(&container("web", "1", "env = { GREETING = \"hello\" }")).succeeded();
-    let ran = node.orca(&["run", &node.name("web"), "--", "env", "GREETING"]).succeeded();
-    assert_eq!(ran.stdout, "hello\n");
+    let output = node.orca(&["run", &node.name("web"), "--", "env", "GREETING"]).succeeded();
+    assert_eq!(output.stdout, "hello\n");
+
     let failed = node.orca(&["run", &node.name("web"), "--", "exit", "5"]);
     assert_eq!(failed.code, 5, "{failed}");
-    let (gone, _) = wait_for("its containers to be taken away", WAIT_TIMEOUT, || {
+    let (final_status, _) = wait_for("its containers to be removed", WAIT_TIMEOUT, || {
         let status = node.status("web");
         (status["replicas"].as_array().unwrap().len() == 1).then_some(status)
     });
-    assert_eq!(gone["state"], "running", "{gone}");
+    assert_eq!(final_status["state"], "running", "{final_status}");
 }

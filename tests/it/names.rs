@@ -5,7 +5,7 @@ use std::fs;
 
 use orca_test_bed::{Init, Part};
 
-use crate::support::{Cluster, Dialog, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
+use crate::support::{Cluster, Dialog, Ran, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
 
 fn service(name: &str, version: &str) -> String {
     format!(
@@ -18,46 +18,61 @@ fn service(name: &str, version: &str) -> String {
 fn containers_are_connected_by_the_kernel_also_while_orca_is_dead() {
     requires_machines!();
     let machine = Cluster::start(1, 0);
-    let deploy = |version: &str| machine.deploy(1, &(service("db", version) + &service("web", "1")));
-    deploy("1").succeeded();
+    deploy_db_and_web(&machine, "1").succeeded();
     let other = machine.machine(1).directory().join("orca/other.toml");
     fs::write(other, format!("project = \"other\"\n{}", service("web", "1"))).unwrap();
     machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).succeeded();
-    let (web, stranger) = (machine.container(1, "it/web"), machine.container(1, "other/web"));
+    let web = machine.container(1, "it/web");
+    let other_project_web = machine.container(1, "other/web");
     let address = machine.container_address(1, &web).to_string();
 
     // With a busy engine, the forwarder may serve the first connections.
     let ((mut old, db), _) = wait_for("the kernel to connect them", WAIT_TIMEOUT, || {
-        let mut talk = Dialog::connect(&machine, 1, &web, "db:8080");
-        let peer = talk.receive();
+        let mut connection = Dialog::connect(&machine, 1, &web, "db:8080");
+        let peer = connection.receive();
         assert!(peer.starts_with("10.212."), "{peer}");
-        (talk.ask("/peer") == address).then_some((talk, peer))
+        (connection.ask("/peer") == address).then_some((connection, peer))
     });
     assert_eq!((old.ask("/version"), old.ask("/peer")), ("1".to_owned(), address.clone()));
-    wait_until("the doctor to know", WAIT_TIMEOUT, || {
+    wait_until("the doctor to report eBPF", WAIT_TIMEOUT, || {
         machine.orca(1, &["doctor"]).stdout.contains("eBPF connects containers")
     });
-    let fetch =
-        |from: &str, path: &str| machine.run(1, &["docker", "exec", from, "/orca-test-app", "fetch", &db, path]);
-    let refused = fetch(&stranger, "/version").exited(1).stdout;
+    let refused = fetch_from_db(&machine, &db, &other_project_web, "/version").exited(1).stdout;
     assert!(refused.contains("reset"), "{refused}");
 
     std::thread::scope(|scope| {
-        let deployed = scope.spawn(|| deploy("2"));
-        wait_until("new connections at the new replica", WAIT_TIMEOUT, || fetch(&web, "/version").stdout.trim() == "2");
+        let deployed = scope.spawn(|| deploy_db_and_web(&machine, "2"));
+        wait_until("new connections at the new replica", WAIT_TIMEOUT, || {
+            fetch_from_db(&machine, &db, &web, "/version").stdout.trim() == "2"
+        });
         // The old replica is not stopped while it is in use.
         assert_eq!(old.ask("/version"), "1");
         drop(old);
         deployed.join().unwrap().succeeded();
     });
 
-    let mut kept = Dialog::connect(&machine, 1, &web, &db);
-    assert_eq!(kept.receive(), db);
+    let mut persistent = Dialog::connect(&machine, 1, &web, &db);
+    assert_eq!(persistent.receive(), db);
     machine.machine(1).kill(Part::Orca).unwrap();
-    assert_eq!((kept.ask("/version"), fetch(&web, "/peer").stdout.trim().to_owned()), ("2".to_owned(), address));
+    assert_eq!(
+        (persistent.ask("/version"), fetch_from_db(&machine, &db, &web, "/peer").stdout.trim().to_owned()),
+        ("2".to_owned(), address)
+    );
+
     machine.machine(1).restart().unwrap();
     wait_until("Orca to be back", WAIT_TIMEOUT, || machine.machine(1).is_healthy());
-    assert_eq!((kept.ask("/version"), fetch(&web, "/version").stdout.trim()), ("2".to_owned(), "2"));
+    assert_eq!(
+        (persistent.ask("/version"), fetch_from_db(&machine, &db, &web, "/version").stdout.trim()),
+        ("2".to_owned(), "2")
+    );
+}
+
+fn fetch_from_db(machine: &Cluster, db: &str, from: &str, path: &str) -> Ran {
+    machine.run(1, &["docker", "exec", from, "/orca-test-app", "fetch", db, path])
+}
+
+fn deploy_db_and_web(machine: &Cluster, version: &str) -> Ran {
+    machine.deploy(1, &(service("db", version) + &service("web", "1")))
 }
 
 #[test]
@@ -65,13 +80,8 @@ fn a_service_and_a_host_process_use_the_same_port() {
     requires_machines!();
     let machine = Cluster::start(1, 0);
     // Version 2 is the host process, on 0.0.0.0:8080. Version 1 is the service.
-    let start_host_process = || {
-        machine
-            .run(1, &["docker", "run", "--detach", "--name", "host", "--network", "host", "orca-test/app:2"])
-            .succeeded();
-        wait_until("the host process", WAIT_TIMEOUT, || version(&machine, "host", "127.0.0.1:8080") == "2");
-    };
-    start_host_process();
+    start_host_process(&machine);
+
     // The caller is in another project, so its connections pass through the forwarder.
     machine.deploy(1, &(service("api", "1") + "internal = true\n")).succeeded();
     let other = machine.machine(1).directory().join("orca/other.toml");
@@ -83,7 +93,7 @@ fn a_service_and_a_host_process_use_the_same_port() {
     assert_eq!(version(&machine, &web, &api), "1");
 
     machine.run(1, &["docker", "rm", "--force", "host"]).succeeded();
-    start_host_process();
+    start_host_process(&machine);
     assert_eq!((version(&machine, &web, &api), version(&machine, "host", &api)), ("1".to_owned(), "1".to_owned()));
 
     let control = machine.machine(1).control();
@@ -108,6 +118,13 @@ fn a_service_and_a_host_process_use_the_same_port() {
     wait_until("the reason in `orca doctor`", WAIT_TIMEOUT, || {
         machine.orca(1, &["doctor"]).stdout.contains("eBPF is disabled on this node")
     });
+}
+
+fn start_host_process(machine: &Cluster) {
+    machine
+        .run(1, &["docker", "run", "--detach", "--name", "host", "--network", "host", "orca-test/app:2"])
+        .succeeded();
+    wait_until("the host process", WAIT_TIMEOUT, || version(machine, "host", "127.0.0.1:8080") == "2");
 }
 
 /// The version of the test application that a container reaches at an address, or the error.
@@ -149,6 +166,7 @@ fn names_survive_a_reload_a_crash_a_deploy_and_a_stop_of_docker() {
     let machine = Cluster::machines(1, Init::Systemd);
     machine.install(1, &[]);
     machine.deploy(1, &(service("api", "1") + "internal = true\n")).succeeded();
+
     // Only Orca's resolver knows a service of another project.
     let other = machine.machine(1).directory().join("orca/other.toml");
     fs::write(other, format!("project = \"other\"\n{}", service("web", "1"))).unwrap();

@@ -14,22 +14,23 @@ use std::process::Command;
 use orca_test_bed::Init;
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, orca_binary};
+use crate::support::{Cluster, Ran, orca_binary};
 use crate::workstation::{BARE_MACHINE, REMOVE_ORCA, Workstation};
 
 #[test]
 fn the_command_prompts_assigns_roles_and_continues_after_failures() {
     let machines = Cluster::machines(3, Init::Systemd);
     let workstation = Workstation::connect(&machines);
-    let add = |line: &str| workstation.orca(&format!("node add {line}"));
     machines.shell(1, REMOVE_ORCA);
     machines.shell(2, REMOVE_ORCA);
     machines.shell(2, BARE_MACHINE);
 
-    add("-y -o UserKnownHostsFile=/dev/null host1").exited(10).says(&["Host key verification failed"]);
-    add("-y --acme-email ops host1").exited(2).says(&["invalid --acme-email"]);
+    node_add(&workstation, "-y -o UserKnownHostsFile=/dev/null host1")
+        .exited(10)
+        .says(&["Host key verification failed"]);
+    node_add(&workstation, "-y --acme-email ops host1").exited(2).says(&["invalid --acme-email"]);
     let plan = ["create the cluster", "Docker packages", "in ufw", "join the cluster", "confirmation is required"];
-    add("host1 anna@host2").exited(2).says(&plan);
+    node_add(&workstation, "host1 anna@host2").exited(2).says(&plan);
     machines.shell(1, "test ! -e /usr/local/bin/orca");
 
     // No service has a domain, so the cluster does not contact the CA.
@@ -41,20 +42,22 @@ fn the_command_prompts_assigns_roles_and_continues_after_failures() {
     workstation.orca("plan --exit-code -f cluster.toml").succeeded();
 
     let both = "-y host1 anna@host2";
-    add(both).exited(1).says(&["E: Failed to fetch", "repeat this command"]);
+    node_add(&workstation, both).exited(1).says(&["E: Failed to fetch", "repeat this command"]);
     machines.shell(2, "rm /root/offline && mkdir /var/lib/orca/raft");
-    add(both).exited(1).says(&["cannot join the cluster on host2", "the data of another cluster"]);
+    node_add(&workstation, both).exited(1).says(&["cannot join the cluster on host2", "the data of another cluster"]);
     machines.shell(2, "rmdir /var/lib/orca/raft");
-    let added = add(&format!("{both} --json")).succeeded().json();
+    let added = node_add(&workstation, &format!("{both} --json")).succeeded().json();
     assert_eq!(column(&added["nodes"], "name"), json!(["n1", "n2"]));
     assert_eq!(column(&added["nodes"], "changed"), json!([false, true]));
     assert!(machines.shell(2, "ufw status").contains("6880:6884/udp"));
     assert_eq!(machines.shell(2, "ls -A /usr/local/bin | grep orca"), "orca\n");
 
     // The current context selects the cluster, whose settings are kept. This machine already has the binary.
-    let third = add("-y --agent --label zone=b --acme-email other@example.test worker=host3").succeeded();
+    let third =
+        node_add(&workstation, "-y --agent --label zone=b --acme-email other@example.test worker=host3").succeeded();
     let third = third.prints(&["worker", "agent"]).says(&["the cluster already has settings"]);
     assert!(!third.stderr.contains("copy the binary"), "{third}");
+
     workstation.orca("plan --exit-code -f cluster.toml").succeeded();
     let nodes = workstation.orca("nodes --json").succeeded().json()["nodes"].take();
     assert_eq!(column(&nodes, "name"), json!(["n1", "n2", "worker"]));
@@ -62,7 +65,7 @@ fn the_command_prompts_assigns_roles_and_continues_after_failures() {
 
     // Without a change, no confirmation is needed.
     let all = "host1 anna@host2 host3 --json";
-    let repeated = add(all).succeeded().json();
+    let repeated = node_add(&workstation, all).succeeded().json();
     assert_eq!(column(&repeated["nodes"], "changed"), json!([false, false, false]));
     assert_eq!(repeated["context"], added["context"]);
     let tokens = workstation.orca("token list --json").succeeded().json()["tokens"].take();
@@ -71,11 +74,16 @@ fn the_command_prompts_assigns_roles_and_continues_after_failures() {
     // A stopped node is started, and a lost context is replaced.
     machines.shell(3, "systemctl stop orca");
     fs::remove_dir_all(workstation.home.join(".config")).unwrap();
-    let planned = add(&format!("{all} --dry-run")).succeeded().json();
+    let planned = node_add(&workstation, &format!("{all} --dry-run")).succeeded().json();
     assert_eq!(column(&planned["hosts"], "steps"), json!([[], [], ["start Orca"]]));
-    add(&format!("{all} -y --context prod")).succeeded();
+
+    node_add(&workstation, &format!("{all} -y --context prod")).succeeded();
     workstation.orca("--context prod nodes").succeeded().prints(&["worker"]);
     workstation.check_tokens_not_logged(&machines, 2);
+}
+
+fn node_add(workstation: &Workstation, line: &str) -> Ran {
+    workstation.orca(&format!("node add {line}"))
 }
 
 fn column(rows: &Value, key: &str) -> Value {

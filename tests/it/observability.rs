@@ -13,25 +13,29 @@ use serde_json::Value;
 use crate::support::{Collector, Logged, Node, WAIT_TIMEOUT, container, probe, requires_docker, signal, wait_until};
 
 #[track_caller]
-fn set(node: &Node, settings: &str) {
-    let answer = node.api("PUT", "/api/v1/settings", settings);
-    assert_eq!(answer.status, 200, "{}", answer.body);
+fn put_settings(node: &Node, settings: &str) {
+    let response = node.api("PUT", "/api/v1/settings", settings);
+    assert_eq!(response.status, 200, "{}", response.body);
 }
 
 /// The numbers in a service's log lines: `line 7 xxx` is 7.
 fn numbers(records: &[Logged]) -> Vec<u64> {
-    let number = |record: &Logged| record.text.strip_prefix("line ")?.split(' ').next()?.parse().ok();
-    records.iter().filter_map(number).collect()
+    records.iter().filter_map(line_number).collect()
+}
+
+fn line_number(record: &Logged) -> Option<u64> {
+    record.text.strip_prefix("line ")?.split(' ').next()?.parse().ok()
 }
 
 #[test]
-fn lines_of_modules_and_events_come_once_each_to_both_kinds_of_collectors() {
-    let (otlp, loki) = (Collector::start(), Collector::start());
+fn module_logs_and_events_are_exported_once_to_both_kinds_of_collector() {
+    let otlp = Collector::start();
+    let loki = Collector::start();
     let mut node = Node::start();
     node.deploy(&probe("web", "")).succeeded();
     node.text("web", "/log?before");
     node.orca_with_input(&["secrets", "set", "TENANT"], "shop-7").succeeded();
-    set(
+    put_settings(
         &node,
         &format!(
             "[observability]\notlp_endpoint = \"http://{}\"\nloki_endpoint = \"http://{}\"\n\
@@ -40,31 +44,27 @@ fn lines_of_modules_and_events_come_once_each_to_both_kinds_of_collectors() {
         ),
     );
     wait_until("both collectors known to the node", WAIT_TIMEOUT, || collectors(&node).len() == 2);
-    let said = |collector: &Collector| -> Vec<Logged> {
-        let all = collector.records().into_iter();
-        all.filter(|record| !record.labels.values().any(|value| value == "events")).collect()
-    };
+
     node.text("web", "/log?hello");
     node.text("web", "/log?hello");
     for collector in [&otlp, &loki] {
-        wait_until("four lines", WAIT_TIMEOUT, || said(collector).len() >= 4);
-        let texts: Vec<_> = said(collector).into_iter().map(|record| record.text).collect();
+        wait_until("four lines", WAIT_TIMEOUT, || workload_lines(collector).len() >= 4);
+        let texts: Vec<_> = workload_lines(collector).into_iter().map(|record| record.text).collect();
         assert_eq!(texts.iter().filter(|text| *text == "hello").count(), 2, "{texts:?}");
         assert_eq!(texts.iter().filter(|text| *text == "HELLO").count(), 2, "{texts:?}");
-        assert_eq!(texts.len(), 4, "nothing from before it was asked for: {texts:?}");
+        assert_eq!(texts.len(), 4, "no line from before the export was enabled: {texts:?}");
         let (_, head, _) = &collector.requests()[0];
         assert!(head.to_lowercase().contains("x-scope-orgid: shop-7"), "{head}");
     }
-    let labels = |records: Vec<Logged>| records.into_iter().find(|record| record.text == "HELLO").unwrap().labels;
-    let of = |pairs: [(&str, &str); 5]| BTreeMap::from(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
+
     let project = node.project();
     assert_eq!(
-        labels(said(&loki)),
-        of([("project", project), ("service", "web"), ("replica", "r1"), ("node", "n1"), ("stream", "stderr")])
+        stderr_line_labels(workload_lines(&loki)),
+        label_map([("project", project), ("service", "web"), ("replica", "r1"), ("node", "n1"), ("stream", "stderr")])
     );
     assert_eq!(
-        labels(said(&otlp)),
-        of([
+        stderr_line_labels(workload_lines(&otlp)),
+        label_map([
             ("service.namespace", project),
             ("service.name", "web"),
             ("service.instance.id", "r1"),
@@ -73,28 +73,47 @@ fn lines_of_modules_and_events_come_once_each_to_both_kinds_of_collectors() {
         ])
     );
 
-    // A restart neither loses a line nor repeats one that was noted as settled.
-    wait_until("what was acknowledged in the node's notes", WAIT_TIMEOUT, || {
-        let last = said(&otlp).iter().map(|record| record.at / 1_000_000).max().unwrap();
-        let lines = said(&otlp).iter().filter(|record| record.at / 1_000_000 == last).count();
-        let noted = std::fs::read_to_string(node.data_dir().join("agent/forwarded.json")).unwrap_or_default();
-        let noted: Value = serde_json::from_str(&noted).unwrap_or_default();
+    // A restart neither loses a line nor repeats one whose acknowledgement was saved.
+    wait_until("the acknowledged position in the node's progress file", WAIT_TIMEOUT, || {
+        let last = workload_lines(&otlp).iter().map(|record| record.at / 1_000_000).max().unwrap();
+        let lines = workload_lines(&otlp).iter().filter(|record| record.at / 1_000_000 == last).count();
+        let progress = std::fs::read_to_string(node.data_dir().join("agent/forwarded.json")).unwrap_or_default();
+        let progress: Value = serde_json::from_str(&progress).unwrap_or_default();
         let marks =
-            noted["collectors"].as_object().into_iter().flatten().flat_map(|(_, marks)| marks.as_object().unwrap());
+            progress["collectors"].as_object().into_iter().flatten().flat_map(|(_, marks)| marks.as_object().unwrap());
         marks.filter(|(_, mark)| mark["at"] == last && mark["lines"] == lines).count() == 2
     });
+
     node.terminate();
     node.boot();
     wait_until("the module again", WAIT_TIMEOUT, || {
-        node.get("web", "/log?again").is_ok_and(|answer| answer.status == 200)
+        node.get("web", "/log?again").is_ok_and(|response| response.status == 200)
     });
+
     node.orca_with_input(&["secrets", "set", "OTHER"], "x").succeeded();
     for collector in [&otlp, &loki] {
-        let has = |text: &str| collector.records().iter().any(|record| record.text.contains(text));
-        wait_until("the line after the restart", WAIT_TIMEOUT, || has("AGAIN"));
-        wait_until("the event", WAIT_TIMEOUT, || has("secret OTHER set"));
-        assert_eq!(said(collector).iter().filter(|record| record.text == "hello").count(), 2);
+        wait_until("the line after the restart", WAIT_TIMEOUT, || has_record(collector, "AGAIN"));
+        wait_until("the event", WAIT_TIMEOUT, || has_record(collector, "secret OTHER set"));
+        assert_eq!(workload_lines(collector).iter().filter(|record| record.text == "hello").count(), 2);
     }
+}
+
+fn has_record(collector: &Collector, text: &str) -> bool {
+    collector.records().iter().any(|record| record.text.contains(text))
+}
+
+fn label_map(pairs: [(&str, &str); 5]) -> BTreeMap<String, String> {
+    BTreeMap::from(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())))
+}
+
+fn stderr_line_labels(records: Vec<Logged>) -> BTreeMap<String, String> {
+    records.into_iter().find(|record| record.text == "HELLO").unwrap().labels
+}
+
+/// The records of a collector, without the cluster's events.
+fn workload_lines(collector: &Collector) -> Vec<Logged> {
+    let all = collector.records().into_iter();
+    all.filter(|record| !record.labels.values().any(|value| value == "events")).collect()
 }
 
 /// The status that the node reports for each collector.
@@ -104,16 +123,17 @@ fn collectors(node: &Node) -> Vec<Value> {
 }
 
 #[test]
-fn a_collector_that_was_away_is_told_exactly_how_many_lines_it_missed() {
+fn a_collector_that_was_down_is_notified_of_the_exact_number_of_lost_lines() {
     requires_docker!();
     // In total, more than the buffer holds.
     const LINES: u64 = 5_000;
     const LINE_BYTES: u64 = 10_000;
     let node = Node::start();
+
     // Use this test's own address, so that no other process takes the port while the collector is down.
     let collector = Collector::at(SocketAddr::new(node.proxy().ip(), 0));
     let address = collector.address;
-    set(&node, &format!("[observability]\notlp_endpoint = \"http://{address}\"\n"));
+    put_settings(&node, &format!("[observability]\notlp_endpoint = \"http://{address}\"\n"));
     node.deploy(&container("web", "1", "")).succeeded();
     node.text("web", "/say?100");
     wait_until("the first hundred lines", WAIT_TIMEOUT, || numbers(&collector.records()).len() == 100);
@@ -131,75 +151,84 @@ fn a_collector_that_was_away_is_told_exactly_how_many_lines_it_missed() {
     node.text("web", "/say?1");
     let last = 100 + LINES + 1;
     wait_until("the last line", WAIT_TIMEOUT, || numbers(&collector.records()).contains(&last));
+
     let records = collector.records();
-    let came = numbers(&records);
-    assert!(came.is_sorted() && came.windows(2).all(|two| two[0] != two[1]), "each once, in their order");
-    let told = records.iter().filter_map(|record| {
+    let received = numbers(&records);
+    assert!(received.is_sorted() && received.windows(2).all(|pair| pair[0] != pair[1]), "each once, in their order");
+
+    let lost = records.iter().filter_map(|record| {
         let (count, _) = record.text.split_once(" lines were lost between ")?;
         count.replace(',', "").parse::<u64>().ok()
     });
-    let told: u64 = told.sum();
-    assert!(told > 0 && came.len() as u64 + told == LINES + 1, "{} came, {told} were lost", came.len());
+    let lost: u64 = lost.sum();
+    assert!(lost > 0 && received.len() as u64 + lost == LINES + 1, "{} came, {lost} were lost", received.len());
+
     // The node reports its counts every few seconds.
     wait_until("the same count in the metrics", WAIT_TIMEOUT, || {
         let page = node.api("GET", "/metrics", "").body;
         let mut lines = page.lines();
-        lines.any(|line| line.starts_with("orca_log_lines_lost_total{") && line.ends_with(&format!(" {told}")))
+        lines.any(|line| line.starts_with("orca_log_lines_lost_total{") && line.ends_with(&format!(" {lost}")))
     });
 }
 
 #[test]
 fn lines_that_docker_deleted_while_orca_was_stopped_are_reported() {
     requires_docker!();
-    let (collector, mut node) = (Collector::start(), Node::start());
-    set(&node, &format!("[observability]\notlp_endpoint = \"http://{}\"\n", collector.address));
+    let collector = Collector::start();
+    let mut node = Node::start();
+    put_settings(&node, &format!("[observability]\notlp_endpoint = \"http://{}\"\n", collector.address));
     node.deploy(&container("web", "1", "log = { max_size = \"64Ki\", max_files = 2 }\n")).succeeded();
     node.text("web", "/say?1");
     wait_until("the first line", WAIT_TIMEOUT, || numbers(&collector.records()) == [1]);
-    let docker = |arguments: &[&str]| {
-        let output = Command::new("docker").args(arguments).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap().trim().to_owned()
-    };
+
     let id = docker(&["ps", "--quiet", "--filter", &format!("label=orca.service={}", node.name("web"))]);
-    // Each call fills about 16 files.
-    let write = |last: u64| {
-        docker(&["exec", &id, "/orca-test-app", "fetch", "127.0.0.1:8080", "/say?1000,1000"]);
-        let stored = || docker(&["logs", "--tail", "1", &id]).contains(&format!("line {last} "));
-        wait_until("Docker to store the lines", WAIT_TIMEOUT, stored);
-    };
     let notice = "an unknown number of lines were lost between ";
     let mut notices = 0;
-    let mut check = |last: u64, gaps: usize| {
-        wait_until("the last line", WAIT_TIMEOUT, || numbers(&collector.records()).contains(&last));
-        let records = collector.records();
-        // A restart may repeat the last second, including a notice.
-        let count = records.iter().filter(|record| record.text.starts_with(notice)).count();
-        assert!(count > std::mem::replace(&mut notices, count), "no notice for gap {gaps}");
-        assert_eq!(numbers(&records).windows(2).filter(|two| two[1] > two[0] + 1).count(), gaps);
-    };
 
     signal(node.pid(), "STOP");
-    write(1_001);
+    write_lines(&id, 1_001);
     signal(node.pid(), "CONT");
-    check(1_001, 1);
+    check_gaps(&collector, notice, &mut notices, 1_001, 1);
 
     node.terminate();
-    write(2_001);
+    write_lines(&id, 2_001);
     node.boot();
-    check(2_001, 2);
+    check_gaps(&collector, notice, &mut notices, 2_001, 2);
 
     let logs = node.orca(&["logs", &node.name("web"), "--grep", "line 2001 "]);
     assert!(logs.to_string().contains(notice) && logs.stdout.contains("line 2001 "), "{logs}");
 }
 
+/// Waits for line `last`, and asserts that there is a new notice and this number of gaps.
+fn check_gaps(collector: &Collector, notice: &str, notices: &mut usize, last: u64, gaps: usize) {
+    wait_until("the last line", WAIT_TIMEOUT, || numbers(&collector.records()).contains(&last));
+    let records = collector.records();
+    // A restart may repeat the last second, including a notice.
+    let count = records.iter().filter(|record| record.text.starts_with(notice)).count();
+    assert!(count > std::mem::replace(notices, count), "no notice for gap {gaps}");
+    assert_eq!(numbers(&records).windows(2).filter(|pair| pair[1] > pair[0] + 1).count(), gaps);
+}
+
+fn docker(arguments: &[&str]) -> String {
+    let output = Command::new("docker").args(arguments).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
+/// Writes 1,000 lines, which fill about 16 log files, and waits until Docker has stored line `last`.
+fn write_lines(id: &str, last: u64) {
+    docker(&["exec", id, "/orca-test-app", "fetch", "127.0.0.1:8080", "/say?1000,1000"]);
+    let stored = || docker(&["logs", "--tail", "1", id]).contains(&format!("line {last} "));
+    wait_until("Docker to store the lines", WAIT_TIMEOUT, stored);
+}
+
 #[test]
-fn people_are_told_by_a_webhook_and_by_mail() {
+fn notifications_are_sent_by_webhook_and_by_mail() {
     let hook = Collector::start();
     let (mail_server, mails) = mail_server();
     let node = Node::start();
     node.orca_with_input(&["secrets", "set", "HOOK"], &format!("http://{}/hook/1", hook.address)).succeeded();
-    set(
+    put_settings(
         &node,
         &format!(
             "[[notify]]\nwebhook = \"${{secrets.HOOK}}\"\nevents = [\"deployed\"]\n\
@@ -209,15 +238,16 @@ fn people_are_told_by_a_webhook_and_by_mail() {
     );
     let tested = node.orca(&["notify", "test"]);
     assert_eq!(tested.code, 0, "{tested}");
+
     let test = "this is a test notification";
     assert!(hook.requests()[0].2["text"].as_str().unwrap().contains(test));
     assert!(mails.recv_timeout(WAIT_TIMEOUT).unwrap().contains(test));
 
     node.deploy(&probe("web", "")).succeeded();
     wait_until("the notification of the deploy", WAIT_TIMEOUT, || hook.requests().len() >= 2);
-    let (path, _, told) = &hook.requests()[1];
-    assert_eq!((path.as_str(), &told["event"]["kind"]), ("/hook/1", &Value::from("deployed")));
-    assert!(told["text"].as_str().unwrap().contains(&node.name("web")), "{told}");
+    let (path, _, notification) = &hook.requests()[1];
+    assert_eq!((path.as_str(), &notification["event"]["kind"]), ("/hook/1", &Value::from("deployed")));
+    assert!(notification["text"].as_str().unwrap().contains(&node.name("web")), "{notification}");
     let mail = mails.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert!(mail.contains("To: ops@example.com") && mail.contains("deployed"), "{mail}");
 
@@ -227,24 +257,24 @@ fn people_are_told_by_a_webhook_and_by_mail() {
     wait_until("the event of the failure", WAIT_TIMEOUT, || {
         node.orca(&["events"]).stdout.contains("it responded with 404")
     });
+
     mails.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert_ne!(node.orca(&["notify", "test"]).code, 0);
     mails.recv_timeout(WAIT_TIMEOUT).unwrap();
 
     // After the repair, the command that the diagnosis suggests clears the failure.
-    let outcome = || {
-        let status = node.orca(&["status", "--json"]).json();
-        let mut checks = status["health"]["checks"].as_array().into_iter().flatten();
-        checks.find(|check| check["name"] == "notifications").map(|check| check["outcome"].clone())
-    };
-    wait_until("an unknown state of the receiver", WAIT_TIMEOUT, || outcome().is_some_and(|it| it == "unknown"));
+    wait_until("an unknown state of the receiver", WAIT_TIMEOUT, || {
+        notification_check_outcome(&node).is_some_and(|result| result == "unknown")
+    });
     hook.refuse(0);
     node.orca(&["notify", "test"]).succeeded();
     mails.recv_timeout(WAIT_TIMEOUT).unwrap();
-    wait_until("a passed check", WAIT_TIMEOUT, || outcome().is_some_and(|it| it == "passed"));
+    wait_until("a passed check", WAIT_TIMEOUT, || {
+        notification_check_outcome(&node).is_some_and(|result| result == "passed")
+    });
 
     // A missing mailbox does not prevent delivery to the other recipients.
-    set(
+    put_settings(
         &node,
         &format!(
             "[[notify]]\nemail = [\"gone@example.com\", \"ops@example.com\"]\nfrom = \"Orca <orca@example.com>\"\n\
@@ -256,22 +286,32 @@ fn people_are_told_by_a_webhook_and_by_mail() {
     assert!(mails.recv_timeout(WAIT_TIMEOUT).unwrap().contains(test));
 }
 
+fn notification_check_outcome(node: &Node) -> Option<Value> {
+    let status = node.orca(&["status", "--json"]).json();
+    let mut checks = status["health"]["checks"].as_array().into_iter().flatten();
+    checks.find(|check| check["name"] == "notifications").map(|check| check["outcome"].clone())
+}
+
 /// Accepts every mail on loopback that is not for `gone@`, and returns its text.
 fn mail_server() -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let (send, mails) = mpsc::channel();
+    let (sender, mails) = mpsc::channel();
+
     thread::spawn(move || {
         for stream in listener.incoming() {
-            let (mut stream, mut text, mut in_data) = (stream.unwrap(), String::new(), false);
+            let mut stream = stream.unwrap();
+            let mut text = String::new();
+            let mut in_data = false;
             writeln!(stream, "220 test\r").unwrap();
+
             for line in BufReader::new(stream.try_clone().unwrap()).lines() {
                 let Ok(line) = line else { break };
-                let answer = match line.as_str() {
+                let response = match line.as_str() {
                     "." if in_data => {
                         in_data = false;
                         // A finished test no longer receives.
-                        drop(send.send(std::mem::take(&mut text)));
+                        drop(sender.send(std::mem::take(&mut text)));
                         "250 taken"
                     }
                     _ if in_data => {
@@ -284,13 +324,14 @@ fn mail_server() -> (String, mpsc::Receiver<String>) {
                         "354 go on"
                     }
                     "QUIT" => "221 bye",
-                    gone if gone.starts_with("RCPT TO:<gone@") => "550 no such mailbox",
+                    recipient if recipient.starts_with("RCPT TO:<gone@") => "550 no such mailbox",
                     _ => "250 well",
                 };
-                writeln!(stream, "{answer}\r").unwrap();
+                writeln!(stream, "{response}\r").unwrap();
             }
         }
     });
+
     (address, mails)
 }
 
@@ -298,22 +339,13 @@ fn mail_server() -> (String, mpsc::Receiver<String>) {
 fn prometheus_reads_the_metrics_and_the_alerts() {
     let collector = Collector::start();
     let node = Node::start();
-    set(&node, &format!("[observability]\nloki_endpoint = \"http://{}\"\n", collector.address));
+    put_settings(&node, &format!("[observability]\nloki_endpoint = \"http://{}\"\n", collector.address));
     node.deploy(&probe("web", "")).succeeded();
     node.text("web", "/log?hello");
     wait_until("the line in the metrics", WAIT_TIMEOUT, || {
         node.api("GET", "/metrics", "").body.contains("orca_log_lines_sent_total{node=\"n1\"")
     });
-    let promtool = |arguments: &[&str], input: &str| {
-        let mut command = Command::new("promtool");
-        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut process = command.spawn().expect("`cargo xtask test` installs Debian's prometheus");
-        process.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
-        let output = process.wait_with_output().unwrap();
-        let said = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
-        assert!(output.status.success(), "promtool {arguments:?}: {said}");
-        said
-    };
+
     let page = node.api("GET", "/metrics", "").body;
     let complaints = promtool(&["check", "metrics"], &page);
     assert_eq!(complaints.trim(), "");
@@ -330,4 +362,15 @@ fn prometheus_reads_the_metrics_and_the_alerts() {
             assert!(known.contains(&name) || known.contains(&base), "{file} asks for {name}");
         }
     }
+}
+
+fn promtool(arguments: &[&str], input: &str) -> String {
+    let mut command = Command::new("promtool");
+    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut process = command.spawn().expect("`cargo xtask test` installs Debian's prometheus");
+    process.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    let output = process.wait_with_output().unwrap();
+    let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
+    assert!(output.status.success(), "promtool {arguments:?}: {text}");
+    text
 }

@@ -10,63 +10,68 @@ use crate::support::{Node, Registry, WAIT_TIMEOUT, docker, requires_docker, wait
 
 /// The size of the layer that the image adds to its base.
 const LAYER_BYTES: usize = 8_400_000;
-/// The bytes forwarded before the gate opens. The engine reports less when data arrives in one burst.
-const LET_THROUGH: usize = 4_200_000;
+/// The bytes that are forwarded before the proxy is opened. The engine reports less when data arrives in one burst.
+const INITIAL_BUDGET_BYTES: usize = 4_200_000;
 
 /// Forwards client requests to a registry, but only a limited number of response bytes until it is opened.
 #[derive(Clone)]
-struct Gate {
+struct ThrottlingProxy {
     address: String,
-    left: Arc<(Mutex<Option<usize>>, Condvar)>,
+    /// The response bytes that may still be forwarded, or `None` once the proxy is open.
+    budget: Arc<(Mutex<Option<usize>>, Condvar)>,
 }
 
-impl Gate {
-    fn before(registry: &Registry) -> Gate {
+impl ThrottlingProxy {
+    fn start(registry: &Registry) -> ThrottlingProxy {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let gate = Gate { address, left: Arc::new((Mutex::new(Some(LET_THROUGH)), Condvar::new())) };
-        let (passing, to) = (gate.clone(), registry.address.clone());
+        let proxy =
+            ThrottlingProxy { address, budget: Arc::new((Mutex::new(Some(INITIAL_BUDGET_BYTES)), Condvar::new())) };
+        let shared = proxy.clone();
+        let registry_address = registry.address.clone();
         thread::spawn(move || {
-            for near in listener.incoming() {
-                let (near, far) = (near.unwrap(), TcpStream::connect(&to).unwrap());
-                let (mut asks, mut asked) = (near.try_clone().unwrap(), far.try_clone().unwrap());
+            for client in listener.incoming() {
+                let client = client.unwrap();
+                let upstream = TcpStream::connect(&registry_address).unwrap();
+                let mut request_source = client.try_clone().unwrap();
+                let mut request_sink = upstream.try_clone().unwrap();
                 thread::spawn(move || {
                     // The client notices a broken connection itself.
-                    drop(io::copy(&mut asks, &mut asked));
-                    drop(asked.shutdown(Shutdown::Write));
+                    drop(io::copy(&mut request_source, &mut request_sink));
+                    drop(request_sink.shutdown(Shutdown::Write));
                 });
-                let passing = passing.clone();
-                thread::spawn(move || drop(passing.answer(far, near)));
+                let shared = shared.clone();
+                thread::spawn(move || drop(shared.forward_responses(upstream, client)));
             }
         });
-        gate
+        proxy
     }
 
-    fn answer(&self, mut far: TcpStream, mut near: TcpStream) -> io::Result<()> {
+    fn forward_responses(&self, mut upstream: TcpStream, mut client: TcpStream) -> io::Result<()> {
         let mut buffer = vec![0; 64 << 10];
         loop {
-            let length = far.read(&mut buffer)?;
+            let length = upstream.read(&mut buffer)?;
             if length == 0 {
-                return near.shutdown(Shutdown::Both);
+                return client.shutdown(Shutdown::Both);
             }
-            let (left, opened) = &*self.left;
-            let mut left = opened.wait_while(left.lock().unwrap(), |left| *left == Some(0)).unwrap();
-            *left = left.map(|left| left.saturating_sub(length));
-            drop(left);
-            near.write_all(&buffer[..length])?;
+            let (budget, opened) = &*self.budget;
+            let mut budget = opened.wait_while(budget.lock().unwrap(), |budget| *budget == Some(0)).unwrap();
+            *budget = budget.map(|budget| budget.saturating_sub(length));
+            drop(budget);
+            client.write_all(&buffer[..length])?;
         }
     }
 
     fn open(&self) {
-        *self.left.0.lock().unwrap() = None;
-        self.left.1.notify_all();
+        *self.budget.0.lock().unwrap() = None;
+        self.budget.1.notify_all();
     }
 }
 
 /// Pushes `orca-test/app:1` plus a unique layer, which exists only in the registry.
 fn push(registry: &Registry) {
-    let place = tempfile::tempdir().unwrap();
-    let file = place.path().join("layer");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("layer");
     let mut bytes = Vec::new();
     std::fs::File::open("/dev/urandom").unwrap().take(LAYER_BYTES as u64).read_to_end(&mut bytes).unwrap();
     std::fs::write(&file, bytes).unwrap();
@@ -80,29 +85,31 @@ fn push(registry: &Registry) {
 }
 
 #[test]
-fn a_pull_that_takes_longer_than_a_replica_may_take_to_get_ready_is_told_and_waited_for() {
+fn a_pull_that_exceeds_the_ready_timeout_reports_progress_and_is_awaited() {
     requires_docker!();
     let registry = Registry::start(None);
     push(&registry);
-    let gate = Gate::before(&registry);
-    let image = format!("{}/org/large:1", gate.address);
+    let proxy = ThrottlingProxy::start(&registry);
+    let image = format!("{}/org/large:1", proxy.address);
     let node = Node::start();
     let toml = format!(
         "[[service]]\nname = \"web\"\nimage = \"{image}\"\nport = 8080\ndomain = \"web.test\"\nroutes = [\"/*\"]\n\
          [service.deploy]\nready_timeout_secs = 9\n"
     );
     let deploying = node.start_deploy(&toml, &[]);
-    wait_until("what has come of the whole, after the time to get ready", WAIT_TIMEOUT, || {
-        let told = deploying.stderr();
-        let later = told.split("still waiting after 10s: for the image of r1: pulling ").nth(1);
+    wait_until("the progress of the pull, after the ready timeout", WAIT_TIMEOUT, || {
+        let progress = deploying.stderr();
+        let later = progress.split("still waiting after 10s: for the image of r1: pulling ").nth(1);
         later.is_some_and(|rest| rest.contains(" of 8.4 MB"))
     });
+
     let why = node.orca(&["why", &node.name("web")]);
     assert!(why.stdout.contains(" of 8.4 MB"), "{why}");
     let replica = &node.status("web")["replicas"][0];
     let [bytes, total] = ["bytes", "total"].map(|key| replica["pulling"][key].as_u64().unwrap());
     assert!(bytes < total && total > LAYER_BYTES as u64, "{replica}");
-    gate.open();
+
+    proxy.open();
     let deployed = deploying.end();
     eprintln!("{deployed}");
     deployed.succeeded();
@@ -122,6 +129,7 @@ fn a_pushed_image_is_deployed_and_survives_a_cleanup_for_a_rollback() {
     );
     let missing = node.orca(&["push", &image]);
     assert!(missing.stderr.contains("this machine has no image"), "{missing}");
+
     for version in ["1", "2"] {
         // The label makes the image unique, so it has no other name.
         let container = docker(&["create", &format!("orca-test/app:{version}")]).trim().to_owned();
@@ -132,6 +140,7 @@ fn a_pushed_image_is_deployed_and_survives_a_cleanup_for_a_rollback() {
         assert_eq!(node.status("web")["digest"], pushed["content"]);
         assert_eq!(node.text("web", "/version").trim(), version);
     }
+
     node.orca(&["cleanup", "--recent"]).succeeded();
     node.orca(&["rollback", &node.name("web")]).succeeded();
     assert_eq!(node.text("web", "/version").trim(), "1");

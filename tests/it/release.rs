@@ -37,8 +37,8 @@ fn dist(out: &Path) {
     let binary = orca_binary();
     let mut command = Command::new(binary.with_file_name("xtask"));
     command.args(["dist", "--binary"]).arg(&binary).arg("--out").arg(out);
-    let made = Running::start(command, b"").end().succeeded();
-    assert!(made.stderr.contains("NOT FOR PUBLICATION"), "{made}");
+    let output = Running::start(command, b"").end().succeeded();
+    assert!(output.stderr.contains("NOT FOR PUBLICATION"), "{output}");
 }
 
 fn install(script: &Path, from: &str, prefix: &Path) -> Ran {
@@ -65,13 +65,13 @@ fn a_release_is_installed_and_found_and_refused_once_it_was_tampered_with() {
 
     let installed = install(&out.join("install.sh"), &from, &prefix).succeeded();
     let program: PathBuf = prefix.join("bin/orca");
-    let version = |program: &Path| String::from_utf8(Command::new(program).arg("--version").output().unwrap().stdout);
-    assert_eq!(version(&program), version(&orca_binary()), "{installed}");
+    assert_eq!(version_output(&program), version_output(&orca_binary()), "{installed}");
 
     let list = format!("{from}/releases.txt");
     let key = out.join("orca.pub").display().to_string();
     let found = node.orca(&["update", "--check", "--from", &list, "--key", &key]).succeeded();
     assert!(found.stdout.contains("is up to date") && found.stdout.contains("n1"), "{found}");
+
     // The directory is sufficient, as it is for the install script.
     let found = node.json(&["update", "--check", "--from", &from, "--key", &key]);
     assert_eq!((&found["outdated"], &found["nodes"][0]["node"]), (&false.into(), &"n1".into()), "{found}");
@@ -87,9 +87,12 @@ fn a_release_is_installed_and_found_and_refused_once_it_was_tampered_with() {
     let releases = fs::read_to_string(out.join("releases.txt")).unwrap();
     let (head, release) = releases.split_once('\n').unwrap();
     let (_, rest) = release.split_once(' ').unwrap();
-    let other = |version: &str| format!("{version} {}", rest.replace(file, "orca-gone"));
-    let foreign = other("98.0.0").replace(std::env::consts::ARCH, "s390x");
-    let releases = format!("{head}\n{}{}{foreign}{release}", other("0.0.9"), other("99.0.0-rc.1"));
+    let foreign = release_line(rest, file, "98.0.0").replace(std::env::consts::ARCH, "s390x");
+    let releases = format!(
+        "{head}\n{}{}{foreign}{release}",
+        release_line(rest, file, "0.0.9"),
+        release_line(rest, file, "99.0.0-rc.1")
+    );
     fs::write(several.join("releases.txt"), releases).unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../install.sh");
     install(&script, &format!("http://{}", serve(&several)), &several).succeeded();
@@ -99,8 +102,18 @@ fn a_release_is_installed_and_found_and_refused_once_it_was_tampered_with() {
     let elsewhere = node.directory().join("elsewhere");
     let refused = install(&out.join("install.sh"), &from, &elsewhere);
     assert!(refused.code == 1 && refused.stderr.contains("is corrupt"), "{refused}");
-    assert!(!elsewhere.exists(), "nothing is there by halves");
+    assert!(!elsewhere.exists(), "a failed installation leaves no files");
+
     tamper(&out.join("releases.txt"));
     let refused = node.orca(&["update", "--check", "--from", &list, "--key", &key]);
     assert!(refused.code == 1 && refused.stderr.contains("not signed by the expected key"), "{refused}");
+}
+
+fn version_output(program: &Path) -> Result<String, std::string::FromUtf8Error> {
+    String::from_utf8(Command::new(program).arg("--version").output().unwrap().stdout)
+}
+
+/// A line of `releases.txt` for another version, whose archive does not exist. `fields` is the rest of the line of `file`.
+fn release_line(fields: &str, file: &str, version: &str) -> String {
+    format!("{version} {}", fields.replace(file, "orca-gone"))
 }

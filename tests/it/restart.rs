@@ -12,7 +12,7 @@ use crate::support::{Cluster, Load, Rates, WAIT_TIMEOUT, container, request, req
 const MAKE_REPLACEABLE: &str = "touch /opt/orca && mount --bind /usr/local/bin/orca /opt/orca && \
                                 umount /usr/local/bin/orca && ln -sf /opt/orca /usr/local/bin/orca";
 
-/// Low enough for a busy machine to catch up with the requests that waited during a pause.
+/// These rates are low enough for a busy machine to catch up with the requests that waited during a pause.
 fn rates() -> Rates {
     Rates { keep_alive: 10, close: 10, ..Rates::plain() }
 }
@@ -27,7 +27,7 @@ fn property(machines: &Cluster, name: &str) -> String {
     sh(machines, &format!("systemctl show --value --property={name} orca"))
 }
 
-/// A response that does not end during a test.
+/// Requests a streamed response that does not end during a test.
 fn open_stream(machines: &Cluster) -> TcpStream {
     let mut stream = TcpStream::connect(machines.target(1, "web").address).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
@@ -63,14 +63,15 @@ fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_afte
         load.go_on(10);
     }
 
-    // A file that is not Orca, whatever its exit code.
+    // A reload to a binary that is not Orca fails, whatever the exit code of that binary.
     let main = property(&machines, "MainPID");
     for program in ["/bin/false", "/bin/true"] {
         sh(&machines, &format!("ln -sf {program} /usr/local/bin/orca"));
         machines.run(1, &["systemctl", "reload", "orca"]).exited(1);
         assert_eq!(property(&machines, "MainPID"), main);
     }
-    // A successor that fails after the running process has stopped its control plane.
+
+    // This successor fails after the running process has stopped its control plane.
     sh(&machines, "ln -sf /opt/orca /usr/local/bin/orca; mv /etc/orca/unseal.key /etc/orca/away");
     machines.run(1, &["systemctl", "reload", "orca"]).exited(1);
     sh(&machines, "mv /etc/orca/away /etc/orca/unseal.key");
@@ -108,9 +109,12 @@ fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_afte
     }
 
     sh(&machines, "systemctl stop orca");
-    let is_refused =
-        || TcpStream::connect(target().address).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
-    wait_until("the port to close", WAIT_TIMEOUT, is_refused);
+    wait_until("the port to close", WAIT_TIMEOUT, || is_port_closed(&machines));
+}
+
+fn is_port_closed(machines: &Cluster) -> bool {
+    TcpStream::connect(machines.target(1, "web").address)
+        .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
 #[test]
@@ -119,15 +123,15 @@ fn requests_through_another_node_wait_for_the_node_with_the_only_replica() {
     let machines = Cluster::machines(2, Init::Systemd);
     machines.machine(1).found().unwrap();
     machines.machine(2).join(&machines.machine(1), "--agent").unwrap();
-    let pinned = |node: &str| container(node, "1", &format!("[service.placement]\nnode = \"{node}\""));
-    machines.deploy(1, &(pinned("n1") + &pinned("n2"))).succeeded();
+    machines.deploy(1, &(service_pinned_to("n1") + &service_pinned_to("n2"))).succeeded();
     let targets = || [machines.target(1, "n2"), machines.target(2, "n1")];
     for target in targets() {
-        let is_served = || {
-            request(target.address, "GET", "/", &[("host", &target.host)], b"").is_ok_and(|answer| answer.status == 200)
-        };
-        wait_until("the route", WAIT_TIMEOUT, is_served);
+        wait_until("the route", WAIT_TIMEOUT, || {
+            request(target.address, "GET", "/", &[("host", &target.host)], b"")
+                .is_ok_and(|response| response.status == 200)
+        });
     }
+
     let loads = targets().map(|target| Load::start(target, rates()));
     for (machine, unit) in [(2, "orca-agent"), (1, "orca")] {
         for command in ["restart", "reload"] {
@@ -135,11 +139,19 @@ fn requests_through_another_node_wait_for_the_node_with_the_only_replica() {
             loads.iter().for_each(|load| load.go_on(20));
         }
     }
+
     for machine in [1, 2] {
-        let processes = || machines.run(machine, &["ps", "-o", "pid=", "-C", "orca"]).stdout.lines().count();
-        wait_until("the previous process to exit", WAIT_TIMEOUT, || processes() == 1);
+        wait_until("the previous process to exit", WAIT_TIMEOUT, || orca_process_count(&machines, machine) == 1);
     }
     for tally in loads.map(Load::stop) {
         assert_eq!(tally.failed(), 0, "{tally}");
     }
+}
+
+fn orca_process_count(machines: &Cluster, machine: u8) -> usize {
+    machines.run(machine, &["ps", "-o", "pid=", "-C", "orca"]).stdout.lines().count()
+}
+
+fn service_pinned_to(node: &str) -> String {
+    container(node, "1", &format!("[service.placement]\nnode = \"{node}\""))
 }

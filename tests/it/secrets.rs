@@ -7,50 +7,60 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::support::{
-    Node, Running, Setup, WAIT_TIMEOUT, container, container_ids, docker, probe, requires_docker, wait_until,
+    Node, Ran, Running, Setup, WAIT_TIMEOUT, container, container_ids, docker, probe, requires_docker, wait_until,
 };
 
 const CANARY: &str = "Canary7fK2dPq9Zr4TbWx1Lm8V";
+const BASE64_ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 /// How long an endless stream is read before its content is checked.
 const STREAM_READ: Duration = Duration::from_millis(700);
 
 /// All encodings of the canary: plain, hex, a list of numbers, and base64 at every alignment.
-fn forms() -> Vec<Vec<u8>> {
-    let hex = |upper: bool| {
-        let digits = CANARY.bytes().map(|byte| if upper { format!("{byte:02X}") } else { format!("{byte:02x}") });
-        digits.collect::<String>().into_bytes()
-    };
-    let numbers = |between: &str| {
-        let numbers: Vec<String> = CANARY.bytes().map(|byte| byte.to_string()).collect();
-        numbers.join(between).into_bytes()
-    };
-    let mut forms = vec![CANARY.into(), hex(false), hex(true), numbers(","), numbers(", "), numbers(" ")];
+fn canary_encodings() -> Vec<Vec<u8>> {
+    let mut encodings = vec![
+        CANARY.into(),
+        canary_as_hex(false),
+        canary_as_hex(true),
+        canary_as_numbers(","),
+        canary_as_numbers(", "),
+        canary_as_numbers(" "),
+    ];
     for offset in 0..3 {
         // Only whole groups of three bytes, because the adjacent bytes are unknown.
         let skip = (3 - offset) % 3;
         let whole = &CANARY.as_bytes()[skip..];
-        forms.push(base64(&whole[..whole.len() / 3 * 3]));
+        encodings.push(base64(&whole[..whole.len() / 3 * 3]));
     }
-    forms
+    encodings
+}
+
+fn canary_as_hex(upper: bool) -> Vec<u8> {
+    let digits = CANARY.bytes().map(|byte| if upper { format!("{byte:02X}") } else { format!("{byte:02x}") });
+    digits.collect::<String>().into_bytes()
+}
+
+fn canary_as_numbers(separator: &str) -> Vec<u8> {
+    let numbers: Vec<String> = CANARY.bytes().map(|byte| byte.to_string()).collect();
+    numbers.join(separator).into_bytes()
 }
 
 fn base64(bytes: &[u8]) -> Vec<u8> {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let group = |three: &[u8]| {
-        let bits = three.iter().fold(0u32, |bits, byte| bits << 8 | u32::from(*byte));
-        [18, 12, 6, 0].map(|shift| ALPHABET[(bits >> shift & 63) as usize])
-    };
-    bytes.chunks_exact(3).flat_map(group).collect()
+    bytes.chunks_exact(3).flat_map(base64_group).collect()
+}
+
+fn base64_group(three: &[u8]) -> [u8; 4] {
+    let bits = three.iter().fold(0u32, |bits, byte| bits << 8 | u32::from(*byte));
+    [18, 12, 6, 0].map(|shift| BASE64_ALPHABET[(bits >> shift & 63) as usize])
 }
 
 fn contains_canary(bytes: &[u8]) -> bool {
-    forms().iter().any(|form| bytes.windows(form.len()).any(|window| window == form))
+    canary_encodings().iter().any(|form| bytes.windows(form.len()).any(|window| window == form))
 }
 
 #[track_caller]
-fn assert_clean(what: &str, bytes: impl AsRef<[u8]>) {
+fn assert_clean(description: &str, bytes: impl AsRef<[u8]>) {
     let bytes = bytes.as_ref();
-    assert!(!contains_canary(bytes), "{what} has the canary in it: {}", String::from_utf8_lossy(bytes));
+    assert!(!contains_canary(bytes), "{description} has the canary in it: {}", String::from_utf8_lossy(bytes));
 }
 
 fn files_below(directory: &Path) -> Vec<PathBuf> {
@@ -68,7 +78,7 @@ fn files_below(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// The start of an endpoint's response. Some responses never finish.
-fn beginning(node: &Node, path: &str) -> Vec<u8> {
+fn response_prefix(node: &Node, path: &str) -> Vec<u8> {
     let mut stream = TcpStream::connect(node.control()).unwrap();
     stream.set_read_timeout(Some(STREAM_READ)).unwrap();
     let head = format!("GET {path} HTTP/1.0\r\nhost: x\r\nauthorization: Bearer {}\r\n\r\n", node.token());
@@ -82,40 +92,44 @@ fn beginning(node: &Node, path: &str) -> Vec<u8> {
 }
 
 #[test]
-fn the_forms_are_found() {
+fn the_canary_is_detected_in_every_encoding() {
     assert!(contains_canary(format!("x{CANARY}y").as_bytes()));
     assert!(contains_canary(format!("{:?}", CANARY.as_bytes()).as_bytes()));
-    for front in ["", "a", "ab", "user:"] {
-        let mut text = format!("{front}{CANARY}:x").into_bytes();
+    for prefix in ["", "a", "ab", "user:"] {
+        let mut text = format!("{prefix}{CANARY}:x").into_bytes();
         text.resize(text.len().div_ceil(3) * 3, b'!');
-        assert!(contains_canary(&base64(&text)), "{front}");
+        assert!(contains_canary(&base64(&text)), "{prefix}");
     }
     assert!(!contains_canary(CANARY.to_lowercase().as_bytes()));
 }
 
 #[test]
-fn a_secret_is_where_it_must_be_and_nowhere_else() {
+fn a_secret_reaches_its_workloads_and_appears_nowhere_else() {
     requires_docker!();
     let setup = Setup { env: vec![("ORCA_LOG".to_owned(), "trace".to_owned())], ..Setup::default() };
     let mut node = Node::with(setup);
-    let set = |arguments: &[&str]| node.orca_with_input(&[arguments, &["--project", node.project()]].concat(), CANARY);
-    let said = set(&["secrets", "set", "KEY", "-vvv"]).succeeded();
-    assert_clean("`secrets set -vvv`", said.to_string());
+    let output = orca_with_canary_input(&node, &["secrets", "set", "KEY", "-vvv"]).succeeded();
+    assert_clean("`secrets set -vvv`", output.to_string());
+
     let import = format!("PASSWORD={CANARY}\n");
-    let said = node.orca_with_input(&["secrets", "import", "-", "--project", node.project()], &import).succeeded();
-    assert_clean("`secrets import`", said.to_string());
-    assert_clean("`secrets set --json`", set(&["secrets", "set", "KEY", "--json"]).succeeded().to_string());
+    let output = node.orca_with_input(&["secrets", "import", "-", "--project", node.project()], &import).succeeded();
+    assert_clean("`secrets import`", output.to_string());
+    assert_clean(
+        "`secrets set --json`",
+        orca_with_canary_input(&node, &["secrets", "set", "KEY", "--json"]).succeeded().to_string(),
+    );
+
     let put = node.api("PUT", &format!("/api/v1/projects/{}/secrets/OTHER", node.project()), CANARY);
     assert_eq!(put.status, 200, "{put:?}");
-    assert_clean("its answer", put.body);
+    assert_clean("the response to the PUT", put.body);
 
-    let refers = "[service.env]\nKEY = \"${secrets.KEY}\"\nURL = \"x://u:${secrets.KEY}@db\"\n";
+    let secret_env = "[service.env]\nKEY = \"${secrets.KEY}\"\nURL = \"x://u:${secrets.KEY}@db\"\n";
     let registry = "[service.registry]\nusername = \"u\"\npassword = \"${secrets.PASSWORD}\"\n";
     let services = [
-        container("env", "1", refers),
-        container("files", "1", &format!("secrets_as = \"files\"\n{refers}")),
-        probe("wasm", refers),
-        // As an argument, and in a probe that passes.
+        container("env", "1", secret_env),
+        container("files", "1", &format!("secrets_as = \"files\"\n{secret_env}")),
+        probe("wasm", secret_env),
+        // This service uses the secret as an argument, and in a probe that passes.
         "[[service]]\nname = \"told\"\nimage = \"orca-test/bare:1\"\n\
          command = [\"/orca-test-app\", \"sleep\", \"600000\", \"${secrets.KEY}\"]\n\
          readiness.exec = [\"/orca-test-app\", \"echo\", \"${secrets.KEY}\"]\n"
@@ -132,25 +146,29 @@ fn a_secret_is_where_it_must_be_and_nowhere_else() {
     assert_eq!(node.text("files", "/file?/run/secrets/KEY"), CANARY);
     assert_eq!(node.text("files", "/file?/run/secrets/URL"), url);
     assert_eq!(node.get("files", "/env?KEY").unwrap().status, 404, "a file instead of a variable");
-    let inspect = |service| docker(&["inspect", &container_ids(&node, service)[0]]);
-    assert!(contains_canary(inspect("env").as_bytes()), "Docker shows variables: the search finds what there is");
-    assert!(contains_canary(inspect("told").as_bytes()), "and arguments");
-    assert_clean("`docker inspect` of a container that is given files", inspect("files"));
+    assert!(
+        contains_canary(inspect_container(&node, "env").as_bytes()),
+        "Docker shows variables, which proves that the search works"
+    );
+    assert!(contains_canary(inspect_container(&node, "told").as_bytes()), "Docker also shows arguments");
+    assert_clean("`docker inspect` of a container that is given files", inspect_container(&node, "files"));
 
     // Failures produce verbose output: a pull with credentials from a port without a listener.
-    let pulls = format!(
-        "[[service]]\nname = \"pulls\"\nimage = \"127.0.0.1:9/none:1\"\n{refers}{registry}[service.deploy]\nready_timeout_secs = 2\n"
+    let failing_pull = format!(
+        "[[service]]\nname = \"pulls\"\nimage = \"127.0.0.1:9/none:1\"\n{secret_env}{registry}[service.deploy]\nready_timeout_secs = 2\n"
     );
-    let failed = node.deploy(&pulls).exited(8);
+    let failed = node.deploy(&failing_pull).exited(8);
     assert_clean("a failed deploy", failed.to_string());
-    // And a probe whose command is the secret, so that the engine's error quotes it.
-    let asks = format!(
+
+    // The command of this probe is the secret, so the engine's error quotes it.
+    let failing_probe = format!(
         "{}readiness.exec = [\"/{{KEY}}\"]\n[service.deploy]\nready_timeout_secs = 12\n",
         "[[service]]\nname = \"asks\"\nimage = \"orca-test/app:1\"\n"
     )
     .replace("{KEY}", "${secrets.KEY}");
-    let failed = node.deploy(&asks).exited(8);
+    let failed = node.deploy(&failing_probe).exited(8);
     assert_clean("a failed deploy for a probe", failed.to_string());
+
     failed.says(&["/${secrets.KEY}"]);
     for arguments in [
         &["status", "--json"][..],
@@ -167,17 +185,17 @@ fn a_secret_is_where_it_must_be_and_nowhere_else() {
         &["secrets", "rotate", "--project", node.project()],
     ] {
         // A command that was rejected has no output in which the secret could appear.
-        let ran = node.orca(arguments);
+        let output = node.orca(arguments);
         let reports_faults = matches!(arguments[0], "why" | "doctor");
-        assert!(ran.code == 0 || (reports_faults && ran.code == 1 && !ran.stdout.is_empty()), "{ran}");
-        assert_clean(&format!("{arguments:?}"), ran.to_string());
+        assert!(output.code == 0 || (reports_faults && output.code == 1 && !output.stdout.is_empty()), "{output}");
+        assert_clean(&format!("{arguments:?}"), output.to_string());
     }
     let plan = node.write(&services.concat().replace("${secrets.KEY}", "${secrets.OTHER}"));
     assert_clean("a plan", node.orca(&["plan", "--json", "-f", plan.to_str().unwrap()]).succeeded().to_string());
 
     // Check every endpoint in the API's own list.
     let document = node.api("GET", "/api/v1/openapi.json", "").json();
-    let mut asked = 0;
+    let mut request_count = 0;
     for (path, methods) in document["paths"].as_object().unwrap() {
         if methods.get("get").is_none() {
             continue;
@@ -185,27 +203,29 @@ fn a_secret_is_where_it_must_be_and_nowhere_else() {
         for service in ["env", "files", "wasm", "pulls", "told", "asks"] {
             let path = path.replace("{project}", node.project()).replace("{service}", service);
             assert!(!path.contains('{'), "this test does not know what to put into {path}");
-            let answer = beginning(&node, &path);
-            assert!(answer.starts_with(b"HTTP/1.") && !answer.is_empty(), "{path}");
-            assert_clean(&path, answer);
-            asked += 1;
+            let response = response_prefix(&node, &path);
+            assert!(response.starts_with(b"HTTP/1.") && !response.is_empty(), "{path}");
+            assert_clean(&path, response);
+            request_count += 1;
             if !path.contains("/services/") {
                 break;
             }
         }
     }
-    assert!(asked > 20, "{asked} answers");
+    assert!(request_count > 20, "{request_count} responses");
 
     // The secret is not left in files or logs either, even after a server restarts with all this state.
     node.kill9();
     node.boot();
     wait_until("the workloads after a restart", WAIT_TIMEOUT, || {
-        node.get("wasm", "/env?KEY").is_ok_and(|answer| answer.body == CANARY)
-            && node.get("env", "/env?KEY").is_ok_and(|answer| answer.body == CANARY)
+        node.get("wasm", "/env?KEY").is_ok_and(|response| response.body == CANARY)
+            && node.get("env", "/env?KEY").is_ok_and(|response| response.body == CANARY)
     });
+
     node.terminate();
     let log = node.log();
-    assert!(log.contains("TRACE"), "the log is at its most talkative");
+    assert!(log.contains("TRACE"), "the log is at its most verbose level");
+
     let files = files_below(node.directory());
     assert!(files.len() > 5 && files.iter().any(|file| file.starts_with(node.data_dir())), "{files:?}");
     for file in files {
@@ -214,11 +234,20 @@ fn a_secret_is_where_it_must_be_and_nowhere_else() {
     }
 }
 
+fn inspect_container(node: &Node, service: &str) -> String {
+    docker(&["inspect", &container_ids(node, service)[0]])
+}
+
+fn orca_with_canary_input(node: &Node, arguments: &[&str]) -> Ran {
+    node.orca_with_input(&[arguments, &["--project", node.project()]].concat(), CANARY)
+}
+
 #[test]
 fn multi_line_and_binary_values_reach_a_file_exactly() {
     requires_docker!();
     let node = Node::start();
-    let (key, binary) = ("-----BEGIN-----\nabc\n-----END-----\n", b"\xff\0\xfe\r\n");
+    let key = "-----BEGIN-----\nabc\n-----END-----\n";
+    let binary = b"\xff\0\xfe\r\n";
     node.set_secret("KEY", key);
     node.set_secret("LINE", "line\n");
     let path = node.directory().join("binary");
@@ -255,33 +284,38 @@ fn a_secret_that_is_not_set_is_named_before_anything_is_sent() {
 fn a_password_that_breaks_a_url_is_named_and_can_be_encoded() {
     let node = Node::start();
     node.set_secret("PASSWORD", &format!("{CANARY}/@#"));
-    let web = |reference: &str| probe("web", &format!("[service.env]\nURL = \"x://u:{reference}@db\"\n"));
-    let warned = node.deploy(&web("${secrets.PASSWORD}")).succeeded();
+    let warned = node.deploy(&web_with_url("${secrets.PASSWORD}")).succeeded();
     assert!(warned.stderr.contains("uses secret PASSWORD in a URL"), "{warned}");
     assert_clean("the warning", warned.to_string());
-    let encoded = node.deploy(&web("${secrets.PASSWORD|urlencode}")).succeeded();
+    let encoded = node.deploy(&web_with_url("${secrets.PASSWORD|urlencode}")).succeeded();
     assert!(!encoded.stderr.contains("in a URL"), "{encoded}");
     assert_eq!(node.text("web", "/env?URL"), format!("x://u:{CANARY}%2F%40%23@db"));
 }
 
+fn web_with_url(reference: &str) -> String {
+    probe("web", &format!("[service.env]\nURL = \"x://u:{reference}@db\"\n"))
+}
+
 #[test]
-fn nobody_is_asked_whether_to_remove_a_secret_that_stays() {
+fn a_secret_that_cannot_be_removed_is_refused_without_a_prompt() {
     let node = Node::start();
     node.set_secret("KEY", "value");
     node.set_secret("SPARE", "value");
     node.deploy(&probe("web", "[service.env]\nKEY = \"${secrets.KEY}\"\n")).succeeded();
-    let remove =
-        |name: &str, more: &[&str]| node.orca(&[&["secrets", "rm", name, "--project", node.project()], more].concat());
-    for more in [&[][..], &["-y"]] {
-        remove("KEY", more).exited(6).says(&["is used by", &node.name("web")]);
-        remove("NEVER", more).exited(5).says(&["there is no secret", "orca secrets list"]);
+    for extra in [&[][..], &["-y"]] {
+        remove_secret(&node, "KEY", extra).exited(6).says(&["is used by", &node.name("web")]);
+        remove_secret(&node, "NEVER", extra).exited(5).says(&["there is no secret", "orca secrets list"]);
     }
-    remove("SPARE", &[]).exited(2).says(&["Remove secret", "-y"]);
-    remove("SPARE", &["-y"]).succeeded();
+    remove_secret(&node, "SPARE", &[]).exited(2).says(&["Remove secret", "-y"]);
+    remove_secret(&node, "SPARE", &["-y"]).succeeded();
+}
+
+fn remove_secret(node: &Node, name: &str, extra: &[&str]) -> Ran {
+    node.orca(&[&["secrets", "rm", name, "--project", node.project()], extra].concat())
 }
 
 #[test]
-fn a_new_value_restarts_nothing_until_it_is_asked_for() {
+fn a_new_value_takes_effect_only_after_a_restart() {
     let node = Node::start();
     node.set_secret("KEY", "old");
     let service = probe("web", "[service.env]\nKEY = \"${secrets.KEY}\"\n");
@@ -293,6 +327,7 @@ fn a_new_value_restarts_nothing_until_it_is_asked_for() {
     assert!(again.stdout.starts_with("Nothing to change"), "{again}");
     assert_eq!(node.status("web")["replicas"][0]["id"], replica);
     assert_eq!(node.text("web", "/env?KEY"), "old");
+
     node.orca(&["restart", &node.name("web")]).succeeded();
     assert_eq!(node.text("web", "/env?KEY"), "new");
 }
@@ -332,6 +367,7 @@ fn a_replica_keeps_its_secrets_across_a_crash_and_a_restart_of_orca() {
     node.orca_with_input(&["secrets", "set", "KEY"], "old").succeeded();
     let env = "[service.env]\nKEY = \"${secrets.KEY}\"\n";
     let file = "[[service.file]]\npath = \"/etc/key\"\ncontent = \"${secrets.KEY}\"\n";
+
     node.deploy(&[container("web", "1", &format!("{env}{file}")), probe("wasm", env)].concat()).succeeded();
     node.orca_with_input(&["secrets", "set", "KEY"], "new").succeeded();
     // The project's secret replaces the global one. The deploy shows that the node has received it.
@@ -343,36 +379,40 @@ fn a_replica_keeps_its_secrets_across_a_crash_and_a_restart_of_orca() {
     node.kill9();
     docker(&["kill", &id]);
     node.boot();
+
     for (service, path) in [("web", "/env?KEY"), ("web", "/file?/etc/key"), ("wasm", "/env?KEY")] {
-        wait_until("the replica", WAIT_TIMEOUT, || node.get(service, path).is_ok_and(|answer| answer.status == 200));
+        wait_until("the replica", WAIT_TIMEOUT, || {
+            node.get(service, path).is_ok_and(|response| response.status == 200)
+        });
         assert_eq!(node.text(service, path), "old", "{service} {path}");
     }
 }
 
 #[test]
-fn a_rotation_without_a_project_is_of_all_that_the_caller_may_change() {
+fn a_rotation_without_a_project_covers_every_scope_that_the_caller_may_change() {
     let node = Node::start();
     node.set_secret("KEY", "own");
     node.orca_with_input(&["secrets", "set", "KEY"], "everybody's").succeeded();
-    let rotated = || {
-        let events = node.json_lines(&["events", "-n", "1000"]).into_iter();
-        let texts = events.filter(|event| event["kind"] == "secrets_rotated").map(|event| event["text"].to_string());
-        texts.map(|text| text.split_whitespace().nth(3).unwrap().to_owned()).collect::<Vec<_>>()
-    };
     let all = node.orca(&["secrets", "rotate"]).succeeded();
     assert!(all.stdout.contains(&format!("global secrets, project {}", node.project())), "{all}");
-    assert_eq!(rotated(), ["@global", node.project()]);
+    assert_eq!(rotated_scopes(&node), ["@global", node.project()]);
 
     let create = ["token", "create", "ci", "--role", "deployer", "--project", node.project()];
     let token = node.json(&create)["token"].as_str().unwrap().to_owned();
     let mut command = node.command();
     command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string()).args(["secrets", "rotate"]);
     Running::start(command, b"").end().succeeded();
-    assert_eq!(rotated(), ["@global", node.project(), node.project()]);
+    assert_eq!(rotated_scopes(&node), ["@global", node.project(), node.project()]);
+}
+
+fn rotated_scopes(node: &Node) -> Vec<String> {
+    let events = node.json_lines(&["events", "-n", "1000"]).into_iter();
+    let texts = events.filter(|event| event["kind"] == "secrets_rotated").map(|event| event["text"].to_string());
+    texts.map(|text| text.split_whitespace().nth(3).unwrap().to_owned()).collect::<Vec<_>>()
 }
 
 #[test]
-fn a_starter_file_says_to_set_its_secret_for_its_own_project() {
+fn a_template_suggests_generating_its_secret_in_its_own_project() {
     let node = Node::prepare(Setup::default());
     for project in ["blog", "shop"] {
         let file = format!("{project}/service.toml");

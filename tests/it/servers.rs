@@ -8,22 +8,22 @@ use crate::support::{Node, WAIT_TIMEOUT, probe, wait_for, wait_until};
 const WRITES_AGAIN_MAX: Duration = Duration::from_secs(15);
 
 /// Three servers, all of them voters.
-fn three() -> [Node; 3] {
+fn start_three_servers() -> [Node; 3] {
     let first = Node::start();
     let second = first.join("n2", &[]);
     let third = first.join("n3", &[]);
-    wait_until("three voters", WAIT_TIMEOUT, || voters(&first) == 3);
+    wait_until("three voters", WAIT_TIMEOUT, || voter_count(&first) == 3);
     [first, second, third]
 }
 
-fn voters(node: &Node) -> usize {
+fn voter_count(node: &Node) -> usize {
     let nodes = node.json(&["nodes"]);
     nodes["nodes"].as_array().unwrap().iter().filter(|node| node["votes"] == true).count()
 }
 
 #[test]
-fn three_servers_take_commands_anywhere_and_outlive_any_of_them() {
-    let [mut first, second, third] = three();
+fn three_servers_accept_commands_on_any_node_and_survive_the_loss_of_one() {
+    let [mut first, second, third] = start_three_servers();
     // The leader handles the request, whichever server receives it.
     third.deploy(&probe("web", "replicas = 3")).succeeded();
     for node in [&first, &second, &third] {
@@ -31,33 +31,40 @@ fn three_servers_take_commands_anywhere_and_outlive_any_of_them() {
         assert_eq!((&status["state"], &status["ready"]), (&"running".into(), &3.into()), "{status}");
         assert_eq!(node.api("GET", "/api/v1/services", "").status, 200);
     }
-    let mut places: Vec<_> =
-        second.status("web")["replicas"].as_array().unwrap().iter().map(|r| r["node"].clone()).collect();
-    places.sort_by_key(ToString::to_string);
-    places.dedup();
-    assert_eq!(places.len(), 3, "one on each: {places:?}");
+
+    let mut replica_nodes: Vec<_> =
+        second.status("web")["replicas"].as_array().unwrap().iter().map(|replica| replica["node"].clone()).collect();
+    replica_nodes.sort_by_key(ToString::to_string);
+    replica_nodes.dedup();
+    assert_eq!(replica_nodes.len(), 3, "one on each: {replica_nodes:?}");
+
     for node in [&first, &second, &third] {
         node.text("web", "/version");
     }
+
     // If followers exported zeros, a leader change would look like a sudden increase by the whole count.
-    let tells = |node: &&Node| node.api("GET", "/metrics", "").body.contains("\norca_requests_total{");
     // During an election, possibly no server exports the counter.
-    wait_until("one server that tells", WAIT_TIMEOUT, || {
-        [&first, &second, &third].into_iter().filter(tells).count() == 1
+    wait_until("exactly one server to export the counter", WAIT_TIMEOUT, || {
+        [&first, &second, &third].into_iter().filter(|node| exports_request_counter(node)).count() == 1
     });
 
     let killed = Instant::now();
     first.kill9();
-    let scaled = wait_for("a change after the leader was killed", WRITES_AGAIN_MAX, || {
+    let (_, waited) = wait_for("a change after the leader was killed", WRITES_AGAIN_MAX, || {
         second.orca(&["scale", &second.name("web"), "4", "--detach"]).code.eq(&0).then_some(())
     });
-    eprintln!("writes again after {:?} ({:?})", killed.elapsed(), scaled.1);
+    eprintln!("writes again after {:?} ({:?})", killed.elapsed(), waited);
     wait_until("four replicas on the other two", WAIT_TIMEOUT, || {
         let status = third.status("web");
         status["ready"] == 4
     });
+
     first.spawn();
     wait_until("the first to be back", WAIT_TIMEOUT, || {
-        first.is_healthy() && first.status("web")["ready"] == 4 && voters(&third) == 3
+        first.is_healthy() && first.status("web")["ready"] == 4 && voter_count(&third) == 3
     });
+}
+
+fn exports_request_counter(node: &Node) -> bool {
+    node.api("GET", "/metrics", "").body.contains("\norca_requests_total{")
 }

@@ -31,11 +31,11 @@ const DOCS: &str = "docs.example.test";
 const LICENCE_KEY: &str = "licence-5f0c9a1e7d2b4c68";
 
 struct Shop {
-    // Declared first: it listens on an address of the machines' network.
+    // The CA is dropped first, because it listens on an address of the machines' network.
     pebble: Pebble,
     machines: Cluster,
     workstation: Workstation,
-    trust: Arc<ClientConfig>,
+    tls_config: Arc<ClientConfig>,
     builds: BuildLog,
 }
 
@@ -47,8 +47,9 @@ fn two_commands_take_bare_machines_and_a_compose_project_to_https() {
     shop.check_build_secret(&deployed);
     shop.check_socket_io();
 
-    let trust = shop.trust.clone();
-    let write: Arc<Request> = Arc::new(move |node, order| https(&trust, node, API, &format!("POST /orders/{order}")));
+    let tls_config = shop.tls_config.clone();
+    let write: Arc<Request> =
+        Arc::new(move |node, order| https(&tls_config, node, API, &format!("POST /orders/{order}")));
     let writers = Clients::start(&shop.addresses(), &write);
     writers.check("the start");
 
@@ -56,7 +57,7 @@ fn two_commands_take_bare_machines_and_a_compose_project_to_https() {
     shop.deploy().succeeded();
     assert_eq!(shop.builds.count(), before, "unchanged source builds nothing");
 
-    shop.expect(API, "PUT /uploads/photo.txt?uploaded", "uploaded");
+    shop.assert_response(API, "PUT /uploads/photo.txt?uploaded", "uploaded");
     shop.edit("api/server.js", "const version = 1;", "const version = 2;");
     // This replaces the replica of `uploads`. Its volume was seeded once, so it does not get the changed file.
     shop.edit(".env", "RELEASE=1", "RELEASE=2");
@@ -64,23 +65,24 @@ fn two_commands_take_bare_machines_and_a_compose_project_to_https() {
     let uploads = shop.replicas("uploads", "id");
     shop.deploy().succeeded();
     assert_eq!(shop.builds.count(), before + 1, "only the API is built");
-    shop.expect(API, "GET /", "2 ");
+
+    shop.assert_response(API, "GET /", "2 ");
     wait_until("writes by all three new replicas", WAIT_TIMEOUT, || {
         writers.check("a one-line change").bodies.iter().filter(|body| body.starts_with("2 ")).count() == 3
     });
     assert_ne!(shop.replicas("uploads", "id"), uploads);
-    shop.expect(API, "GET /uploads/photo.txt", "uploaded");
-    shop.expect(API, "GET /uploads/welcome.txt", "seeded");
+    shop.assert_response(API, "GET /uploads/photo.txt", "uploaded");
+    shop.assert_response(API, "GET /uploads/welcome.txt", "seeded");
 
     let replicas = shop.replicas("api", "id");
     shop.edit("api/server.js", "const version = 2;", "const version = ;");
     shop.deploy().exited(1).says(&["SyntaxError"]);
     assert_eq!(shop.replicas("api", "id"), replicas, "a failed build replaces no replica");
-    shop.expect(API, "GET /", "2 ");
+    shop.assert_response(API, "GET /", "2 ");
     writers.check("a failed build");
 
     let acknowledged = writers.stop().acknowledged;
-    let rows = https(&shop.trust, shop.addresses()[0], API, "GET /orders").unwrap();
+    let rows = https(&shop.tls_config, shop.addresses()[0], API, "GET /orders").unwrap();
     assert_eq!(rows.lines().map(|id| id.parse().unwrap()).collect::<BTreeSet<u64>>(), acknowledged);
 }
 
@@ -98,6 +100,7 @@ impl Shop {
             let environment = "[Service]\nEnvironment=ORCA_ACME_ROOT=/etc/pebble.pem\n";
             machines.write(node, "/etc/systemd/system/orca.service.d/pebble.conf", environment);
         }
+
         let workstation = Workstation::connect(&machines);
         let builds = BuildLog::install(&machines);
         machines.shell(2, BARE_MACHINE);
@@ -112,11 +115,12 @@ impl Shop {
         workstation.orca(&add).succeeded().prints(&["n1", "n2", "n3"]);
         machines.wait_for_voters(1, NODES.len());
         workstation.check_tokens_not_logged(&machines, 2);
-        Shop { trust: trusting(&pebble.issuing_root()), pebble, machines, workstation, builds }
+        Shop { tls_config: trusting(&pebble.issuing_root()), pebble, machines, workstation, builds }
     }
 
     fn deploy_first(&self) -> Ran {
-        let (mut copy, project) = (Command::new("cp"), self.workstation.project());
+        let mut copy = Command::new("cp");
+        let project = self.workstation.project();
         copy.arg("-RT").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("source/shop")).arg(&project);
         Running::start(copy, b"").end().succeeded();
         let variables = format!("DB_PASSWORD=database-password\nLICENCE_KEY={LICENCE_KEY}\nRELEASE=1\n");
@@ -134,20 +138,21 @@ impl Shop {
             for node in self.addresses() {
                 wait_until(&format!("a trusted certificate for {host} on {node}"), WAIT_TIMEOUT, || {
                     // Any HTTP response shows that the handshake succeeded.
-                    let response = https(&self.trust, node, host, "GET /");
+                    let response = https(&self.tls_config, node, host, "GET /");
                     response.err().is_none_or(|error| error.to_string().starts_with("HTTP/"))
                 });
             }
-            self.expect(host, "GET /", body);
+            self.assert_response(host, "GET /", body);
         }
-        self.expect(API, "GET /uploads/welcome.txt", "seeded");
+
+        self.assert_response(API, "GET /uploads/welcome.txt", "seeded");
         deployed
     }
 
     fn check_build_secret(&self, deployed: &Ran) {
         let hash = digest(&SHA256, LICENCE_KEY.as_bytes());
         let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        self.expect(WWW, "GET /licence.txt", &hash);
+        self.assert_response(WWW, "GET /licence.txt", &hash);
 
         let (node, image) = self.image_of_www();
         // The archive has the configuration, the history and the uncompressed layers.
@@ -155,6 +160,7 @@ impl Shop {
         assert!(archive.contains(&hash), "the archive has the content of the files");
         assert!(!archive.contains(LICENCE_KEY), "the secret is in the image");
         assert!(deployed.stderr.contains("using ${secrets."), "the output of the secret is concealed: {deployed}");
+
         let journals = NODES.map(|node| self.machines.shell(node, "journalctl --no-pager --output=cat"));
         for log in journals.into_iter().chain([deployed.to_string(), self.builds.text()]) {
             assert!(!log.contains(LICENCE_KEY), "the secret was logged: {log}");
@@ -188,9 +194,9 @@ impl Shop {
 
     /// Asserts that the response starts with this text on every node.
     #[track_caller]
-    fn expect(&self, host: &'static str, line: &str, start: &str) {
+    fn assert_response(&self, host: &'static str, line: &str, start: &str) {
         for node in self.addresses() {
-            let response = https(&self.trust, node, host, line);
+            let response = https(&self.tls_config, node, host, line);
             assert!(
                 response.as_ref().is_ok_and(|body| body.starts_with(start)),
                 "{line}, {host}, {node}: {response:?}"

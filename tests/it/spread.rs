@@ -22,18 +22,16 @@ fn a_rebalance_drops_no_request_and_a_database_is_replaced_despite_idle_connecti
     requires_machines!();
     let cluster = Cluster::start(1, 1);
     cluster.orca(1, &["drain", "n2"]).succeeded();
+
     // A drain of the idle connections would outlast the test.
-    let db = |version: &str| {
-        let volume = "volume = [{ name = \"data\", path = \"/data\" }]";
-        container("db", version, &format!("expose = [\"{PORT}:8080/tcp\"]\n{volume}\ndeploy.drain_timeout_secs = 600"))
-    };
     let web = container("web", "1", "");
-    cluster.deploy(1, &(db("1") + &web)).succeeded();
+    cluster.deploy(1, &(db_service("1") + &web)).succeeded();
     cluster.orca(1, &["undrain", "n2"]).succeeded();
 
     let plan = &rebalance(&cluster, "--dry-run")[0];
     assert_eq!((&plan["moves"][0]["service"], &plan["moves"][0]["to"]), (&"it/web".into(), &"n2".into()), "{plan}");
     assert_eq!(plan["fixed"][0]["reason"]["volume"], "data", "{plan}");
+
     let shown = cluster.orca(1, &["rebalance"]).exited(2).says(&["pass -y"]).stdout;
     assert!(shown.contains("n1 -> n2") && shown.contains("its volume `data` is on this node"), "{shown}");
     assert_eq!(replicas_per_node(&cluster), [2, 0]);
@@ -50,23 +48,33 @@ fn a_rebalance_drops_no_request_and_a_database_is_replaced_despite_idle_connecti
     let events = cluster.orca(1, &["events"]).succeeded().stdout;
     assert!(events.contains("rebalance started: moving 1 replica of 1 service"), "{events}");
 
-    let address = |node: u8| SocketAddr::from((cluster.machine(node).address(), PORT));
-    let version = |node: u8| {
-        let mut client = Client::try_connect(address(node)).unwrap();
-        (client.get("/version").unwrap(), client)
-    };
-    let pool = [1, 1, 1, 2, 2, 2].map(version);
-    let slow = db("2") + "env = { START_DELAY_MS = \"3000\" }\n";
+    let pool = [1, 1, 1, 2, 2, 2].map(|node| connect_and_get_version(&cluster, node));
+    let slow = db_service("2") + "env = { START_DELAY_MS = \"3000\" }\n";
     cluster.deploy_detached(1, &(slow + &web)).succeeded();
     wait_until("the old replica to close its connections", WAIT_TIMEOUT, || {
         cluster.orca(1, &["events", "it/db"]).succeeded().stdout.contains("was removed")
     });
+
     // The successor does not listen yet: these are held, at the replica's node and at the other one.
     std::thread::scope(|scope| {
-        let held = [1, 2].map(|node| scope.spawn(move || version(node).0));
+        let cluster = &cluster;
+        let held = [1, 2].map(|node| scope.spawn(move || connect_and_get_version(cluster, node).0));
         assert_eq!(held.map(|held| held.join().unwrap()), ["2", "2"]);
     });
-    let receipt = || cluster.orca(1, &["history", "it/db", "--json"]).succeeded().json()["receipts"][1].clone();
-    wait_until("the receipt", WAIT_TIMEOUT, || !receipt().is_null());
-    assert_eq!(receipt()["during"]["cut"], pool.len());
+    wait_until("the receipt", WAIT_TIMEOUT, || !update_receipt(&cluster).is_null());
+    assert_eq!(update_receipt(&cluster)["during"]["cut"], pool.len());
+}
+
+fn update_receipt(cluster: &Cluster) -> Value {
+    cluster.orca(1, &["history", "it/db", "--json"]).succeeded().json()["receipts"][1].clone()
+}
+
+fn connect_and_get_version(cluster: &Cluster, node: u8) -> (String, Client) {
+    let mut client = Client::try_connect(SocketAddr::from((cluster.machine(node).address(), PORT))).unwrap();
+    (client.get("/version").unwrap(), client)
+}
+
+fn db_service(version: &str) -> String {
+    let volume = "volume = [{ name = \"data\", path = \"/data\" }]";
+    container("db", version, &format!("expose = [\"{PORT}:8080/tcp\"]\n{volume}\ndeploy.drain_timeout_secs = 600"))
 }

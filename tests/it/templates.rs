@@ -91,19 +91,21 @@ fn debian_packages_keep_their_data_through_a_restart_and_a_restore() {
 fn n8n_keeps_its_owner_through_a_restart_and_a_restore() {
     let machines = install(&["n8n"]);
     let project = Project::deploy(&machines, "n8n");
-    let post = |node: u8, path: &str, body: &str| {
-        project.curl(node, path, &["--header", "Content-Type: application/json", "--data", body])
-    };
-    let (email, password) = ("ann@example.test", "Template-test-1");
+    let email = "ann@example.test";
+    let password = "Template-test-1";
     let owner = json!({ "email": email, "firstName": "Ann", "lastName": "Lee", "password": password });
-    post(1, "/rest/owner/setup", &owner.to_string()).succeeded();
+    post_json(&project, 1, "/rest/owner/setup", &owner.to_string()).succeeded();
     let login = json!({ "emailOrLdapLoginId": email, "password": password }).to_string();
 
     project.back_up("n8n");
     project.orca(&["restart"], "n8n").succeeded();
-    post(2, "/rest/login", &login).succeeded().prints(&[email]);
+    post_json(&project, 2, "/rest/login", &login).succeeded().prints(&[email]);
     project.orca(&["backup", "restore"], "n8n").succeeded();
-    post(3, "/rest/login", &login).succeeded().prints(&[email]);
+    post_json(&project, 3, "/rest/login", &login).succeeded().prints(&[email]);
+}
+
+fn post_json(project: &Project<'_>, node: u8, path: &str, body: &str) -> Ran {
+    project.curl(node, path, &["--header", "Content-Type: application/json", "--data", body])
 }
 
 fn install(images: &[&str]) -> Cluster {
@@ -128,16 +130,13 @@ fn stand_in(image: &str) -> String {
 fn check_database(machines: &Cluster, database: &Database) {
     let Database { template: service, password, client, statements: [create, update, read], refusal, dump } = *database;
     let project = Project::deploy(machines, service);
-    // From another container, as an application would connect.
-    let connect = |password: &str, statement: &str| {
-        let script = format!("PASSWORD={password}; echo \"$0\" | {client}");
-        machines.orca(1, &["run", &project.service(service), "--", "sh", "-c", &script, statement])
-    };
     let password = format!("${password}");
-    let query = |statement: &str| connect(&password, statement).succeeded().stdout.trim().to_owned();
+    let query = |statement: &str| {
+        connect_to_database(&project, service, client, &password, statement).succeeded().stdout.trim().to_owned()
+    };
 
     query(create);
-    let refused = connect("wrong", read);
+    let refused = connect_to_database(&project, service, client, "wrong", read);
     assert!(refused.stdout.contains(refusal) || refused.stderr.contains(refusal), "{refused}");
     project.back_up(service);
     query(update);
@@ -153,38 +152,48 @@ fn check_database(machines: &Cluster, database: &Database) {
     project.orca(&["rm"], "").succeeded();
 }
 
+/// Runs a statement from another container, as an application would.
+fn connect_to_database(project: &Project<'_>, service: &str, client: &str, password: &str, statement: &str) -> Ran {
+    let script = format!("PASSWORD={password}; echo \"$0\" | {client}");
+    project.machines.orca(1, &["run", &project.service(service), "--", "sh", "-c", &script, statement])
+}
+
 fn check_wordpress(machines: &Cluster) {
     let project = Project::deploy(machines, "wordpress");
     let form = "weblog_title=first&user_name=ann&admin_email=ann@example.test&blog_public=0\
                 &admin_password=template-test&admin_password2=template-test";
     project.curl(1, "/wp-admin/install.php?step=2", &["--data", form]).succeeded().prints(&["Success!"]);
-    let check = |expected: &str| {
-        for node in NODES {
-            assert_eq!(project.curl(node, "/?rest_route=/", &[]).succeeded().json()["name"], expected);
-            assert_eq!(project.curl(node, "/wp-content/note.txt", &[]).succeeded().stdout.trim(), expected);
-        }
-    };
-    let write_file = |text: &str| project.exec("wordpress", &format!("echo {text} >/var/www/html/wp-content/note.txt"));
     let services = ["db", "wordpress"];
 
-    write_file("first");
-    check("first");
+    write_note(&project, "first");
+    assert_site_content(&project, "first");
     for service in services {
         project.back_up(service);
     }
 
-    write_file("second");
+    write_note(&project, "second");
     let rename = "UPDATE wp_options SET option_value = 'second' WHERE option_name = 'blogname'";
     project.exec("db", &format!("MYSQL_PWD=$MARIADB_PASSWORD mariadb -u wordpress wordpress -e \"{rename}\""));
     for service in services {
         project.orca(&["restart"], service).succeeded();
     }
-    check("second");
+    assert_site_content(&project, "second");
 
     for service in services {
         project.orca(&["backup", "restore"], service).succeeded();
     }
-    check("first");
+    assert_site_content(&project, "first");
+}
+
+fn write_note(project: &Project<'_>, text: &str) {
+    project.exec("wordpress", &format!("echo {text} >/var/www/html/wp-content/note.txt"));
+}
+
+fn assert_site_content(project: &Project<'_>, expected: &str) {
+    for node in NODES {
+        assert_eq!(project.curl(node, "/?rest_route=/", &[]).succeeded().json()["name"], expected);
+        assert_eq!(project.curl(node, "/wp-content/note.txt", &[]).succeeded().stdout.trim(), expected);
+    }
 }
 
 impl<'a> Project<'a> {
@@ -199,6 +208,7 @@ impl<'a> Project<'a> {
                 machines.run(node, &["docker", "tag", &stand_in(image), image]).succeeded();
             }
         }
+
         let project = Project { machines, name, steps: serde_json::from_value(written["next"].clone()).unwrap() };
         project.run_steps();
         eprintln!("deployed {template}");

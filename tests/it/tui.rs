@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use serde_json::Value;
+
 use crate::support::{
     Node, Terminal, WAIT_TIMEOUT, container, docker, orca_binary, probe, requires_docker, wait_until,
 };
@@ -20,6 +22,7 @@ fn the_dashboard_shows_a_service_and_its_logs_and_leaves_the_terminal_as_it_was(
     terminal.sees(&node.name("web"));
     terminal.sees("running");
     assert_eq!(terminal.flags(), "1 0");
+
     terminal.types("/web");
     wait_until("the other service filtered out", WAIT_TIMEOUT, || !terminal.screen().contains(&node.name("other")));
     terminal.presses("Enter");
@@ -27,6 +30,7 @@ fn the_dashboard_shows_a_service_and_its_logs_and_leaves_the_terminal_as_it_was(
     terminal.sees(&format!("Logs of {}", node.name("web")));
     terminal.presses("Escape");
     terminal.sees("Services");
+
     // A service deployed meanwhile appears automatically.
     terminal.presses("Escape");
     node.deploy(&probe("late", "")).succeeded();
@@ -44,14 +48,18 @@ fn the_dashboard_shows_a_service_and_its_logs_and_leaves_the_terminal_as_it_was(
     crate::support::signal(child.trim().parse().unwrap(), "TERM");
     terminal.sees("ended with 130");
     assert_eq!(terminal.flags(), "0 1");
+
     terminal.runs("stty -g >after; echo restored with $?");
     terminal.sees("restored with 0");
-    let modes = |name: &str| std::fs::read_to_string(node.directory().join(name)).unwrap();
-    assert_eq!(modes("before"), modes("after"));
+    assert_eq!(read_terminal_modes(&node, "before"), read_terminal_modes(&node, "after"));
+}
+
+fn read_terminal_modes(node: &Node, name: &str) -> String {
+    std::fs::read_to_string(node.directory().join(name)).unwrap()
 }
 
 #[test]
-fn without_a_terminal_the_dashboard_names_another_command() {
+fn without_a_terminal_the_dashboard_suggests_another_command() {
     let node = Node::prepare(Default::default());
     let refused = node.orca(&["tui"]).exited(2);
     refused.says(&["needs a terminal", "orca status"]);
@@ -59,7 +67,8 @@ fn without_a_terminal_the_dashboard_names_another_command() {
 
 #[test]
 fn the_dashboard_manages_webhooks_exports_toml_drains_and_switches_contexts() {
-    let (node, other) = (Node::start(), Node::start());
+    let node = Node::start();
+    let other = Node::start();
     node.deploy(&format!("{}{}", probe("web", "depends_on = [\"base\"]"), probe("base", ""))).succeeded();
     other.deploy(&probe("remote", "")).succeeded();
     let address = other.control().to_string();
@@ -86,8 +95,7 @@ fn the_dashboard_manages_webhooks_exports_toml_drains_and_switches_contexts() {
     (0..3).for_each(|_| terminal.presses("Tab"));
     terminal.runs("web");
     terminal.sees("Secret (shown only once)");
-    let webhooks = || node.json(&["webhooks", "list"])["webhooks"].clone();
-    let created = webhooks()[0].clone();
+    let created = list_webhooks(&node)[0].clone();
     terminal.runs(":webhooks");
     terminal.sees("no push yet");
     terminal.types("e");
@@ -95,8 +103,9 @@ fn the_dashboard_manages_webhooks_exports_toml_drains_and_switches_contexts() {
     terminal.presses("C-u");
     terminal.runs("release");
     terminal.sees("was changed");
-    let edited = webhooks()[0].clone();
+    let edited = list_webhooks(&node)[0].clone();
     assert_eq!((edited["branch"].as_str(), &edited["url"]), (Some("release"), &created["url"]));
+
     terminal.types("t");
     terminal.sees("replaces all replicas");
     terminal.types("qTy");
@@ -120,25 +129,28 @@ fn the_dashboard_manages_webhooks_exports_toml_drains_and_switches_contexts() {
     terminal.runs(":context second");
     terminal.sees(&other.name("remote"));
     assert!(!terminal.screen().contains(&node.name("web")));
+
     // Other commands still use the first cluster.
     node.orca(&["status", &node.name("web")]).succeeded();
+}
+
+fn list_webhooks(node: &Node) -> Value {
+    node.json(&["webhooks", "list"])["webhooks"].clone()
 }
 
 #[test]
 fn the_dashboard_backs_up_and_restores_a_volume_and_runs_a_job() {
     requires_docker!();
     let node = Node::start();
-    let (settings, repository) = (node.directory().join("cluster.toml"), node.directory().join("backups"));
+    let settings = node.directory().join("cluster.toml");
+    let repository = node.directory().join("backups");
     std::fs::write(&settings, format!("[backup]\nrepository = \"{}\"\n", repository.display())).unwrap();
     node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
     let web = container("web", "1", "[[service.volume]]\nname = \"data\"\npath = \"/data\"\n");
     let job = "[[job]]\nname = \"report\"\nimage = \"orca-test/app:1\"\ncommand = [\"echo\", \"reported\"]\n";
+
     node.deploy(&format!("{web}{job}")).succeeded();
-    let file = || {
-        let volume = format!("orca-{}.data", node.project());
-        PathBuf::from(docker(&["volume", "inspect", "--format", "{{.Mountpoint}}", &volume]).trim()).join("file")
-    };
-    std::fs::write(file(), "original").unwrap();
+    std::fs::write(volume_file(&node), "original").unwrap();
     let terminal = Terminal::dashboard(node.command());
 
     terminal.runs(":jobs");
@@ -151,11 +163,11 @@ fn the_dashboard_backs_up_and_restores_a_volume_and_runs_a_job() {
     terminal.types("by");
     terminal.sees(&format!("Backup of {} finished", node.name("web")));
     terminal.sees(&format!("{}: backup", node.name("data")));
-    std::fs::write(file(), "overwritten").unwrap();
+    std::fs::write(volume_file(&node), "overwritten").unwrap();
     terminal.runs(":restore web");
     terminal.types("y");
     terminal.sees(&format!("Restore of {} finished", node.name("web")));
-    assert_eq!(std::fs::read_to_string(file()).unwrap(), "original");
+    assert_eq!(std::fs::read_to_string(volume_file(&node)).unwrap(), "original");
 
     // An unmounted disk leaves an empty mount point.
     std::fs::rename(&repository, node.directory().join("elsewhere")).unwrap();
@@ -167,4 +179,9 @@ fn the_dashboard_backs_up_and_restores_a_volume_and_runs_a_job() {
         let screen = terminal.screen();
         screen.split_once("Services").is_some_and(|(banner, _)| banner.contains("the backup of"))
     });
+}
+
+fn volume_file(node: &Node) -> PathBuf {
+    let volume = format!("orca-{}.data", node.project());
+    PathBuf::from(docker(&["volume", "inspect", "--format", "{{.Mountpoint}}", &volume]).trim()).join("file")
 }

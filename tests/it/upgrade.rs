@@ -2,7 +2,7 @@
 //!
 //! This is a program of its own and not a module of `it`: it changes which binary the test support starts.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 #[expect(dead_code, unused_imports, unused_macros, reason = "it is shared with the normal suite, which uses all of it")]
 mod support;
@@ -28,13 +28,13 @@ enum Binary {
 }
 
 /// The link through which the test support starts `orca`.
-struct Installed {
+struct BinaryLink {
     link: PathBuf,
     released: PathBuf,
     current: PathBuf,
 }
 
-impl Installed {
+impl BinaryLink {
     fn install(&self, binary: Binary) {
         let new = self.link.with_extension("new");
         let target = match binary {
@@ -45,9 +45,9 @@ impl Installed {
         fs::rename(new, &self.link).unwrap();
     }
 
-    fn with<T>(&self, binary: Binary, act: impl FnOnce() -> T) -> T {
+    fn with_binary<T>(&self, binary: Binary, action: impl FnOnce() -> T) -> T {
         self.install(binary);
-        let result = act();
+        let result = action();
         self.install(Binary::Current);
         result
     }
@@ -56,16 +56,16 @@ impl Installed {
     fn replace(&self, nodes: &mut [Node], index: usize, binary: Binary) {
         eprintln!("n{} restarts with {binary:?}", index + 1);
         nodes[index].terminate();
-        self.with(binary, || nodes[index].spawn());
-        Installed::wait_until_back(nodes, index, binary);
+        self.with_binary(binary, || nodes[index].spawn());
+        BinaryLink::wait_until_back(nodes, index, binary);
     }
 
     /// Upgrades a node with a handover, which keeps its ports open.
     fn hand_over(&self, nodes: &mut [Node], index: usize) {
         eprintln!("n{} hands over to the current binary", index + 1);
-        let mut predecessor = self.with(Binary::Current, || nodes[index].take_over());
+        let mut predecessor = self.with_binary(Binary::Current, || nodes[index].take_over());
         wait_for("the exit of the predecessor", WAIT_TIMEOUT, || predecessor.try_wait().unwrap());
-        Installed::wait_until_back(nodes, index, Binary::Current);
+        BinaryLink::wait_until_back(nodes, index, Binary::Current);
     }
 
     fn wait_until_back(nodes: &[Node], index: usize, binary: Binary) {
@@ -78,19 +78,22 @@ impl Installed {
             let all = status["nodes"].as_array().unwrap();
             all.iter().all(|node| node["condition"] == "alive")
                 && all[index]["facts"]["cluster_version_max"] == supported
-                && nodes[index].get("web", "/version").is_ok_and(|answer| answer.status == 200)
+                && nodes[index].get("web", "/version").is_ok_and(|response| response.status == 200)
         });
     }
 }
 
 fn status(node: &Node) -> Value {
-    let answered = || Some(node.orca(&["status", "--json"])).filter(|ran| ran.code == 0);
-    wait_for("a leader", WAIT_TIMEOUT, answered).0.json()
+    let (output, _) =
+        wait_for("a leader", WAIT_TIMEOUT, || Some(node.orca(&["status", "--json"])).filter(|output| output.code == 0));
+    output.json()
 }
 
 fn leader(nodes: &[Node]) -> usize {
-    let find = || status(&nodes[0])["nodes"].as_array().unwrap().iter().position(|node| node["leads"] == true);
-    wait_for("a leader", WAIT_TIMEOUT, find).0
+    let (index, _) = wait_for("a leader", WAIT_TIMEOUT, || {
+        status(&nodes[0])["nodes"].as_array().unwrap().iter().position(|node| node["leads"] == true)
+    });
+    index
 }
 
 fn cluster_version(node: &Node) -> Value {
@@ -108,22 +111,24 @@ fn project_with_new_key(name: &str) -> String {
 }
 
 #[track_caller]
-fn assert_refused(ran: &Ran, part: &str) {
-    let said: Vec<&str> = ran.stderr.split_whitespace().collect();
-    assert!(ran.code != 0 && said.join(" ").contains(part), "expected a refusal with `{part}`: {ran}");
+fn assert_refused(output: &Ran, part: &str) {
+    let words: Vec<&str> = output.stderr.split_whitespace().collect();
+    assert!(output.code != 0 && words.join(" ").contains(part), "expected a refusal with `{part}`: {output}");
 }
 
 fn main() {
     let released = std::env::var_os("ORCA_TEST_RELEASED_BINARY").expect("run this with `cargo xtask long upgrade`");
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let orca = Installed { link: directory.path().join("orca"), released: released.into(), current: orca_binary() };
+    let orca = BinaryLink { link: directory.path().join("orca"), released: released.into(), current: orca_binary() };
     // SAFETY: this is the beginning of `main`, and there is no other thread that could read the environment.
     unsafe { std::env::set_var("ORCA_TEST_BINARY", &orca.link) };
 
     // Three servers and an agent of the release.
-    let mut nodes = orca.with(Binary::Released, || {
+    let mut nodes = orca.with_binary(Binary::Released, || {
         let first = Node::start();
-        let (second, third, agent) = (first.join("n2", &[]), first.join("n3", &[]), first.join("n4", &["--agent"]));
+        let second = first.join("n2", &[]);
+        let third = first.join("n3", &[]);
+        let agent = first.join("n4", &["--agent"]);
         first.deploy(&probe("web", "replicas = 4")).succeeded();
         [first, second, third, agent]
     });
@@ -151,6 +156,7 @@ fn main() {
         status(&nodes[0])["at"].as_u64() > Some(until)
     });
     assert_eq!(cluster_version(&nodes[0]), 2);
+
     for node in &nodes[..3] {
         assert_refused(&deploy_new_key(node, 4), "the cluster is at version 2: an older orca runs on n4");
     }
@@ -163,15 +169,15 @@ fn main() {
         nodes[index].orca(&["snapshot", "save", file.to_str().unwrap()]).succeeded();
         orca.replace(&mut nodes, index, Binary::Released);
     }
-    orca.with(Binary::Released, || {
+
+    orca.with_binary(Binary::Released, || {
         assert_eq!(nodes[0].history("web")["receipts"].as_array().unwrap().len(), 2);
         assert_eq!(nodes[3].text("web", "/version"), "second");
     });
 
     eprintln!("an upgrade under load, with a leader change halfway, loses no state");
     let history = nodes[0].history("web");
-    let rates = || Rates { keep_alive: 5, close: 5, ..Rates::plain() };
-    let loads = nodes.each_ref().map(|node| Load::start(node.target("web"), rates()));
+    let loads = nodes.each_ref().map(|node| Load::start(node.target("web"), light_rates()));
     let first_leader = leader(&nodes);
     let mut secrets = Vec::new();
     for index in [3, (first_leader + 1) % 3, first_leader, (first_leader + 2) % 3] {
@@ -185,6 +191,7 @@ fn main() {
         loads.iter().for_each(|load| load.go_on(10));
     }
     wait_until("cluster version 3", WAIT_TIMEOUT, || cluster_version(&nodes[0]) == 3);
+
     for load in loads {
         let tally = load.stop();
         assert!(tally.bodies().keys().all(|body| *body == "second"), "{tally}");
@@ -205,29 +212,35 @@ fn main() {
     deploy_new_key(&nodes[0], 4).succeeded();
 
     eprintln!("the old CLI still works");
-    orca.with(Binary::Released, || {
+    orca.with_binary(Binary::Released, || {
         assert_eq!(nodes[0].status("web")["ready"], 4);
         nodes[0].orca(&["events"]).succeeded().prints(&["cluster version raised from 2 to 3"]);
     });
 
     eprintln!("an old binary is refused: at join, at attach and by its own store");
     let token = nodes[0].json(&["token", "create", "--join"])["token"].as_str().unwrap().to_owned();
-    let stranger = Node::prepare(Setup::default());
+    let new_node = Node::prepare(Setup::default());
+
     // The handovers have moved the mesh of n4 to the ports that follow its own.
-    let listen = SocketAddr::new(stranger.control().ip(), stranger.control().port() + 10);
-    let joined = orca.with(Binary::Released, || {
-        let mut join = stranger.command();
+    let listen = SocketAddr::new(new_node.control().ip(), new_node.control().port() + 10);
+    let joined = orca.with_binary(Binary::Released, || {
+        let mut join = new_node.command();
         join.args(["join", &nodes[1].control().to_string(), "--token", &token, "--agent", "--name", "n5"]);
-        join.args(["--listen", &listen.to_string(), "--http", &stranger.proxy().to_string()]);
-        join.arg("--data-dir").arg(stranger.data_dir());
+        join.args(["--listen", &listen.to_string(), "--http", &new_node.proxy().to_string()]);
+        join.arg("--data-dir").arg(new_node.data_dir());
         Running::start(join, b"").end()
     });
     assert_refused(&joined, TOO_OLD);
+
     for (index, message) in [(3, TOO_OLD), (2, "was written by a newer orca")] {
         nodes[index].terminate();
-        orca.with(Binary::Released, || nodes[index].spawn());
+        orca.with_binary(Binary::Released, || nodes[index].spawn());
         wait_until(&format!("`{message}` in the log"), WAIT_TIMEOUT, || nodes[index].log().contains(message));
         orca.replace(&mut nodes, index, Binary::Current);
     }
     eprintln!("upgrade: ok");
+}
+
+fn light_rates() -> Rates {
+    Rates { keep_alive: 5, close: 5, ..Rates::plain() }
 }

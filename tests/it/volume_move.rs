@@ -9,26 +9,29 @@ use crate::support::{Cluster, Running, WAIT_TIMEOUT, container, requires_machine
 
 const VOLUME: &str = "volume = [{ name = \"data\", path = \"/data\" }]";
 
-fn listed(cluster: &Cluster) -> Value {
+fn first_volume(cluster: &Cluster) -> Value {
     cluster.orca(1, &["volume", "ls", "--json"]).succeeded().json()["volumes"][0].clone()
 }
 
 /// The node, status and generation of the current copy, then of each retained one.
 fn copies(cluster: &Cluster) -> Vec<String> {
-    let volume = listed(cluster);
+    let volume = first_volume(cluster);
     let all = std::iter::once(&volume).chain(volume["retained"].as_array().into_iter().flatten());
-    let node = |copy: &Value| if copy["node_removed"] == true { "removed".into() } else { copy["node"].clone() };
-    all.map(|copy| format!("{} {} {}", node(copy), copy["status"], copy["generation"]).replace('"', "")).collect()
+    all.map(|copy| format!("{} {} {}", node_name(copy), copy["status"], copy["generation"]).replace('"', "")).collect()
+}
+
+fn node_name(copy: &Value) -> Value {
+    if copy["node_removed"] == true { "removed".into() } else { copy["node"].clone() }
 }
 
 /// Runs a script in the directory of the current copy.
 fn in_volume(cluster: &Cluster, machine: u8, script: &str) -> String {
-    let name = listed(cluster)["location"]["docker"].as_str().unwrap().to_owned();
+    let name = first_volume(cluster)["location"]["docker"].as_str().unwrap().to_owned();
     let script = format!("set -e; cd \"/var/lib/docker/volumes/$1/_data\"; {script}");
     cluster.run(machine, &["sh", "-c", &script, "sh", &name]).succeeded().stdout
 }
 
-fn docker(cluster: &Cluster, machine: u8, list: &str) -> String {
+fn docker_list(cluster: &Cluster, machine: u8, list: &str) -> String {
     cluster.run(machine, &["docker", list, "ls", "--quiet"]).succeeded().stdout
 }
 
@@ -60,27 +63,28 @@ fn a_volume_keeps_its_data_through_moves_a_lost_node_and_its_return() {
     cluster.orca(1, &["volume", "move", "db", "--to", "n2", "-y"]).exited(1).says(&["the container other still uses"]);
     cluster.run(1, &["docker", "rm", "--force", "other"]).succeeded();
     wait_for_copies(&cluster, &["n1 ready 1"]);
-    assert_eq!(docker(&cluster, 2, "volume"), "", "the incomplete copy is deleted");
+    assert_eq!(docker_list(&cluster, 2, "volume"), "", "the incomplete copy is deleted");
 
     cluster.orca(1, &["volume", "move", "it/data", "--node", "n2", "-y"]).succeeded();
     assert_eq!(copies(&cluster), ["n2 ready 2", "n1 superseded 1"]);
     assert_eq!(in_volume(&cluster, 2, describe), original);
     assert_eq!(
-        (docker(&cluster, 1, "container").lines().count(), docker(&cluster, 2, "container").lines().count()),
+        (docker_list(&cluster, 1, "container").lines().count(), docker_list(&cluster, 2, "container").lines().count()),
         (0, 1)
     );
 
-    // The way back does not reuse the superseded copy.
+    // Moving the volume back does not reuse the superseded copy.
     in_volume(&cluster, 2, "echo newer >later");
     cluster.orca(1, &["drain", "n2", "--detach"]).succeeded().says(&["it/data (it/db)", "--move-volumes"]);
     cluster.orca(1, &["drain", "n2"]).exited(9).says(&["n2 still runs it/db"]);
     cluster.orca(1, &["drain", "n2", "--move-volumes"]).succeeded();
     assert_eq!(copies(&cluster), ["n1 ready 3", "n1 superseded 1", "n2 superseded 2"]);
     assert_eq!(in_volume(&cluster, 1, "cat later"), "newer\n");
+
     cluster.orca(1, &["volume", "rm", "data", "--retained"]).exited(2).says(&["orca-it.data on n2", "pass -y"]);
     cluster.orca(1, &["volume", "rm", "data", "--retained", "-y"]).succeeded();
     wait_for_copies(&cluster, &["n1 ready 3"]);
-    assert_eq!(docker(&cluster, 2, "volume"), "");
+    assert_eq!(docker_list(&cluster, 2, "volume"), "");
 
     // Each node has its own directory, so the backup is made on n1, where it is restored later.
     let settings = cluster.machine(1).directory().join("orca/cluster.toml");
@@ -94,14 +98,18 @@ fn a_volume_keeps_its_data_through_moves_a_lost_node_and_its_return() {
     cluster.orca(1, &restore).exited(6).says(&["orca node rm n2 --force"]);
     cluster.orca(1, &["node", "rm", "n2", "--force", "-y"]).succeeded();
     assert_eq!(copies(&cluster)[0], "removed lost 4");
+
     cluster.orca(1, &restore).succeeded();
     assert_eq!(copies(&cluster), ["n1 ready 5", "n1 superseded 3", "removed superseded 4"]);
     assert_eq!(in_volume(&cluster, 1, "cat later"), "newer\n");
 
     cluster.machine(2).restart().unwrap();
-    let containers = || cluster.run(2, &["docker", "ps", "--all", "--quiet"]).succeeded().stdout;
-    wait_until("the removed node to remove its replica", WAIT_TIMEOUT, || containers().is_empty());
-    assert_eq!(docker(&cluster, 2, "volume"), "orca-it.data\n");
+    wait_until("the removed node to remove its replica", WAIT_TIMEOUT, || remaining_containers(&cluster).is_empty());
+    assert_eq!(docker_list(&cluster, 2, "volume"), "orca-it.data\n");
+}
+
+fn remaining_containers(cluster: &Cluster) -> String {
+    cluster.run(2, &["docker", "ps", "--all", "--quiet"]).succeeded().stdout
 }
 
 #[test]
@@ -115,6 +123,7 @@ fn a_clone_of_a_node_is_refused_and_reported() {
     let _clone = Running::start(clone, b"");
     wait_until("the event", WAIT_TIMEOUT, || cluster.orca(1, &["events"]).stdout.contains("is a clone of node n2"));
     wait_until("the marker", WAIT_TIMEOUT, || cluster.run(2, &["test", "-e", "/var/tmp/clone/node/cloned"]).code == 0);
+
     cluster.run(2, &["test", "!", "-e", "/var/lib/orca/node/cloned"]).succeeded();
     cluster.deploy(1, &container("web", "1", "placement.node = \"n2\"")).succeeded();
 }

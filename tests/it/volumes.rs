@@ -8,14 +8,14 @@ use orca_tests::script;
 
 use crate::support::{Node, WAIT_TIMEOUT, container, container_ids, docker, requires_docker, wait_until};
 
-/// The story breaks this invariant in a version 1 cluster, and none in the newest.
+/// Asserts that the scenario violates this invariant in a version 1 cluster, and no invariant in the newest version.
 #[track_caller]
-fn assert_caught(nodes: u8, old_behaviour: &str, story: &str, broken: &str) {
-    let old = format!("nodes {nodes} version=1\ncheck-data\n{old_behaviour}{story}");
+fn assert_caught(nodes: u8, old_behaviour: &str, scenario: &str, invariant: &str) {
+    let old = format!("nodes {nodes} version=1\ncheck-data\n{old_behaviour}{scenario}");
     let panic = catch_unwind(|| script::run(&old)).expect_err("the fault is noticed");
     let message = panic.downcast_ref::<String>().expect("a message");
-    assert!(message.lines().next().is_some_and(|line| line.contains(broken)), "{message}");
-    script::run(&format!("nodes {nodes}\n{story}"));
+    assert!(message.lines().next().is_some_and(|line| line.contains(invariant)), "{message}");
+    script::run(&format!("nodes {nodes}\n{scenario}"));
 }
 
 #[test]
@@ -42,8 +42,8 @@ fn the_simulator_notices_two_writers() {
 
 #[test]
 fn the_simulator_notices_an_unannounced_deletion() {
-    let story = "deploy web image=ok:1-volume replicas=2\nsettle\nwrite web\nrestart web\nsettle\n";
-    assert_caught(1, "delete-anonymous-volumes\n", story, "is deleted with");
+    let scenario = "deploy web image=ok:1-volume replicas=2\nsettle\nwrite web\nrestart web\nsettle\n";
+    assert_caught(1, "delete-anonymous-volumes\n", scenario, "is deleted with");
 }
 
 fn write(node: &Node, service: &str, path: &str) {
@@ -63,10 +63,12 @@ fn exists(volume: &str) -> bool {
 fn an_image_volume_is_kept_from_its_first_file_until_a_command_deletes_it() {
     requires_docker!();
     let node = Node::start();
-    let (base, tag) = (format!("orca-{}-base", node.project()), format!("volume-{}", node.project()));
+    let base = format!("orca-{}-base", node.project());
+    let tag = format!("volume-{}", node.project());
     docker(&["create", "--name", &base, "orca-test/app:1"]);
     docker(&["commit", "--change", "VOLUME /store", &base, &format!("orca-test/app:{tag}")]);
-    let (name, file) = (node.name("db"), container("db", &tag, "pull_policy = \"never\"\nuser = \"0\""));
+    let name = node.name("db");
+    let file = container("db", &tag, "pull_policy = \"never\"\nuser = \"0\"");
     node.deploy(&file).succeeded();
 
     let empty = volume_of(&node, "db");
@@ -105,25 +107,31 @@ fn an_image_volume_is_kept_from_its_first_file_until_a_command_deletes_it() {
 #[test]
 fn a_host_directory_has_one_writer_and_is_never_deleted() {
     requires_docker!();
-    let (node, host) = (Node::start(), tempfile::tempdir().unwrap());
-    let (path, settings) = (host.path().to_str().unwrap(), node.directory().join("cluster.toml"));
+    let node = Node::start();
+    let host = tempfile::tempdir().unwrap();
+    let path = host.path().to_str().unwrap();
+    let settings = node.directory().join("cluster.toml");
     fs::write(&settings, format!("[policy]\nallow_host = [\"{path}\"]\n")).unwrap();
     node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
     let mount = format!("user = \"0\"\nvolume = {{ host = \"{path}\", path = \"/store\" }}");
     node.deploy(&container("db", "1", &mount)).succeeded();
     write(&node, "db", "/store/row");
 
-    let now = || docker(&["info", "--format", "{{.SystemTime}}"]);
-    let since = now();
+    let since = engine_time();
     node.deploy(&container("db", "2", &mount)).succeeded();
     let label = format!("label=orca.service={}", node.name("db"));
     let filters = ["--filter", &label, "--filter", "event=die", "--filter", "event=start"];
-    let events =
-        docker(&[&["events", "--since", &since, "--until", &now(), "--format", "{{.Action}}"][..], &filters].concat());
+    let events = docker(
+        &[&["events", "--since", &since, "--until", &engine_time(), "--format", "{{.Action}}"][..], &filters].concat(),
+    );
     assert_eq!(events, "die\nstart");
 
     node.orca(&["rm", "-y", "--volumes", &node.name("db")]).succeeded();
     assert!(host.path().join("row").exists());
+}
+
+fn engine_time() -> String {
+    docker(&["info", "--format", "{{.SystemTime}}"])
 }
 
 #[test]

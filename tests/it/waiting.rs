@@ -40,6 +40,7 @@ fn a_deploy_waits_for_the_verdict_on_its_canary_whatever_other_users_do() {
         node.get("web", "/trap").unwrap();
         !rejected.is_running()
     });
+
     rejected.end().exited(7).says(&["the canary", "rolled back"]);
     assert_eq!(node.text("web", "/version"), "2");
 }
@@ -47,15 +48,11 @@ fn a_deploy_waits_for_the_verdict_on_its_canary_whatever_other_users_do() {
 #[test]
 fn a_deploy_outlasts_the_leader_that_accepted_it() {
     let first = Node::start();
-    let (second, third) = (first.join("n2", &[]), first.join("n3", &[]));
+    let second = first.join("n2", &[]);
+    let third = first.join("n3", &[]);
     let mut nodes = [first, second, third];
-    let members = |node: &Node| {
-        let listed: Value = serde_json::from_str(&node.orca(&["nodes", "--json"]).stdout).ok()?;
-        let all = listed["nodes"].as_array()?.clone();
-        Some((all.iter().position(|node| node["leads"] == true)?, all))
-    };
     let ((leader, all), _) = wait_for("three voters", WAIT_TIMEOUT, || {
-        members(&nodes[0]).filter(|(_, all)| all.iter().all(|node| node["votes"] == true))
+        leader_and_members(&nodes[0]).filter(|(_, all)| all.iter().all(|node| node["votes"] == true))
     });
     let other = (leader + 1) % 3;
     let pinned = format!("[service.placement]\nnode = {}", all[other]["name"]);
@@ -63,7 +60,17 @@ fn a_deploy_outlasts_the_leader_that_accepted_it() {
     let deploy = start_canary(&nodes[leader], &web(2, &pinned));
 
     nodes[leader].kill9();
-    wait_until("a new leader", WAIT_TIMEOUT, || members(&nodes[other]).is_some_and(|(new, _)| new != leader));
+    wait_until("a new leader", WAIT_TIMEOUT, || {
+        leader_and_members(&nodes[other]).is_some_and(|(new, _)| new != leader)
+    });
+
     nodes[other].orca(&["promote", &nodes[other].name("web")]).succeeded();
     deploy.end().succeeded();
+}
+
+/// The index of the leader and the list of nodes, or `None` while there is no leader.
+fn leader_and_members(node: &Node) -> Option<(usize, Vec<Value>)> {
+    let listed: Value = serde_json::from_str(&node.orca(&["nodes", "--json"]).stdout).ok()?;
+    let all = listed["nodes"].as_array()?.clone();
+    Some((all.iter().position(|node| node["leads"] == true)?, all))
 }

@@ -31,8 +31,10 @@ fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli()
     let key = admin.sign_in();
     assert_eq!(admin.send("POST", "session", &admin.code).0, 401);
 
-    let (scale, bearer) = (format!("{service}/scale/2"), format!("Bearer {key}"));
-    let (own_origin, foreign_host) = (format!("http://{address}"), format!("other.test:{}", address.port()));
+    let scale = format!("{service}/scale/2");
+    let bearer = format!("Bearer {key}");
+    let own_origin = format!("http://{address}");
+    let foreign_host = format!("other.test:{}", address.port());
     for (host, origin) in [(foreign_host, own_origin.as_str()), (address.to_string(), "http://other.test")] {
         let headers = [("host", host.as_str()), ("origin", origin), ("authorization", bearer.as_str())];
         assert_eq!(request(address, "POST", &format!("/api/{scale}"), &headers, b"").unwrap().status, 403);
@@ -58,6 +60,7 @@ fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli()
     let token = node.json(&["token", "create", "team", "--role", "viewer"]);
     let viewer = dashboard(&node, token["token"].as_str().unwrap());
     assert_eq!(viewer.send("GET", "overview", &key).0, 401);
+
     let viewer_key = viewer.sign_in();
     let (status, refusal) = viewer.send("POST", &scale, &viewer_key);
     assert!(status == 403 && refusal.to_string().contains("is a viewer"), "{refusal}");

@@ -32,12 +32,14 @@ fn every_page_and_action_works_by_keyboard_at_both_widths_and_in_both_colour_sch
     node.join("n3", &["--agent"]).kill9();
     wait_until("n3 declared dead", WAIT_TIMEOUT, || {
         let nodes = node.json(&["nodes"]);
-        nodes["nodes"].as_array().unwrap().iter().any(|one| one["name"] == "n3" && one["condition"] == "dead")
+        nodes["nodes"].as_array().unwrap().iter().any(|member| member["name"] == "n3" && member["condition"] == "dead")
     });
+
     for version in [1, 2] {
         let api = probe("api", &format!("replicas = 2\nenv = {{ VERSION = \"{version}\" }}"));
         node.deploy(&format!("project = \"shop\"\n{api}")).succeeded();
     }
+
     node.text("api", &format!("/log?{LOG_LINE}"));
     let file = node.directory().join(MODULE_FILE);
     fs::write(&file, include_bytes!("../fixtures/probe.wasm")).unwrap();

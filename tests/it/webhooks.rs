@@ -37,11 +37,12 @@ impl Origin {
         origin.git(&["init", "--quiet", "--bare", "--initial-branch=main", "myorg/infra.git"]);
         origin.git(&["init", "--quiet", "--initial-branch=main", "work"]);
         let root = origin.directory.clone();
+
         // The thread runs until the test process exits.
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let root = root.clone();
-                std::thread::spawn(move || serve(stream, &root));
+                std::thread::spawn(move || serve_git_request(stream, &root));
             }
         });
         origin
@@ -54,8 +55,8 @@ impl Origin {
     fn git(&self, arguments: &[&str]) -> String {
         let mut command = Command::new("git");
         command.current_dir(&self.directory).env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1");
-        for who in ["AUTHOR", "COMMITTER"] {
-            command.env(format!("GIT_{who}_NAME"), "Anna Berg").env(format!("GIT_{who}_EMAIL"), "anna@example.com");
+        for role in ["AUTHOR", "COMMITTER"] {
+            command.env(format!("GIT_{role}_NAME"), "Anna Berg").env(format!("GIT_{role}_EMAIL"), "anna@example.com");
         }
         let output = command.args(arguments).output().expect("the tests need git");
         assert!(output.status.success(), "git {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -78,7 +79,7 @@ impl Origin {
 }
 
 /// Serves one request with `git http-backend` (CGI).
-fn serve(mut stream: TcpStream, root: &Path) {
+fn serve_git_request(mut stream: TcpStream, root: &Path) {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
@@ -88,14 +89,11 @@ fn serve(mut stream: TcpStream, root: &Path) {
         head.push(byte[0]);
     }
     let head = String::from_utf8(head).unwrap();
-    let field = |name: &str| {
-        let mut fields = head.lines().filter_map(|line| line.split_once(": "));
-        fields.find(|(known, _)| known.eq_ignore_ascii_case(name)).map_or("", |(_, value)| value)
-    };
     let mut line = head.split(' ');
-    let (method, target) = (line.next().unwrap(), line.next().unwrap());
+    let method = line.next().unwrap();
+    let target = line.next().unwrap();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let mut body = vec![0; field("content-length").parse().unwrap_or(0)];
+    let mut body = vec![0; header_value(&head, "content-length").parse().unwrap_or(0)];
     stream.read_exact(&mut body).unwrap();
     if !path.contains(".git/") {
         // Redirect as GitLab does.
@@ -107,16 +105,25 @@ fn serve(mut stream: TcpStream, root: &Path) {
     git.arg("http-backend").stdin(Stdio::piped()).stdout(Stdio::piped());
     git.env("GIT_PROJECT_ROOT", root).env("GIT_HTTP_EXPORT_ALL", "1").env("REMOTE_ADDR", "127.0.0.1");
     git.env("REQUEST_METHOD", method).env("PATH_INFO", path).env("QUERY_STRING", query);
-    git.env("CONTENT_TYPE", field("content-type")).env("CONTENT_LENGTH", body.len().to_string());
-    git.env("HTTP_CONTENT_ENCODING", field("content-encoding")).env("GIT_PROTOCOL", field("git-protocol"));
+    git.env("CONTENT_TYPE", header_value(&head, "content-type")).env("CONTENT_LENGTH", body.len().to_string());
+    git.env("HTTP_CONTENT_ENCODING", header_value(&head, "content-encoding"))
+        .env("GIT_PROTOCOL", header_value(&head, "git-protocol"));
     let mut git = git.spawn().unwrap();
+
     // Git may stop reading before the end of the body.
     let _ = git.stdin.take().unwrap().write_all(&body);
     let output = git.wait_with_output().unwrap().stdout;
     let status = if output.starts_with(b"Status: ") { &output[8..11] } else { b"200" };
-    let answer = [b"HTTP/1.1 ".as_slice(), status, b" OK\r\nConnection: close\r\n", &output].concat();
-    // A client may have gone.
-    let _ = stream.write_all(&answer);
+    let response = [b"HTTP/1.1 ".as_slice(), status, b" OK\r\nConnection: close\r\n", &output].concat();
+
+    // The client may have disconnected.
+    let _ = stream.write_all(&response);
+}
+
+/// The value of a header in a request head, or an empty string.
+fn header_value<'a>(head: &'a str, name: &str) -> &'a str {
+    let mut fields = head.lines().filter_map(|line| line.split_once(": "));
+    fields.find(|(known, _)| known.eq_ignore_ascii_case(name)).map_or("", |(_, value)| value)
 }
 
 fn percent_encoded(bytes: &[u8]) -> String {
@@ -133,7 +140,7 @@ pub fn payload(repo: &str, before: &str, after: &str) -> Vec<u8> {
 }
 
 #[track_caller]
-fn send(node: &Node, url: &str, delivery: &str, signature: &str, body: &[u8]) -> (u16, String) {
+fn send_delivery(node: &Node, url: &str, delivery: &str, signature: &str, body: &[u8]) -> (u16, String) {
     let path = &url[url.find("/api/").unwrap()..];
     let fields = [
         ("x-github-event", "push"),
@@ -141,12 +148,12 @@ fn send(node: &Node, url: &str, delivery: &str, signature: &str, body: &[u8]) ->
         ("x-hub-signature-256", signature),
         ("content-type", "application/json"),
     ];
-    let answer = request(node.control(), "POST", path, &fields, body).unwrap();
-    (answer.status, answer.body)
+    let response = request(node.control(), "POST", path, &fields, body).unwrap();
+    (response.status, response.body)
 }
 
 /// Sends the head of a delivery that is one byte over the size limit. It is refused before any of the body is sent.
-fn send_large(node: &Node, url: &str, delivery: &str, signature: &str) -> (u16, String) {
+fn send_oversized_delivery(node: &Node, url: &str, delivery: &str, signature: &str) -> (u16, String) {
     let path = &url[url.find("/api/").unwrap()..];
     let mut stream = TcpStream::connect(node.control()).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
@@ -156,18 +163,18 @@ fn send_large(node: &Node, url: &str, delivery: &str, signature: &str) -> (u16, 
         (25 << 20) + 1
     );
     stream.write_all(head.as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    (answer[9..12].parse().unwrap(), answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    (response[9..12].parse().unwrap(), response)
 }
 
 /// Adds a hook as a user would, with the content type of `curl -d`.
-fn add(node: &Node, hook: &Value) -> String {
+fn add_webhook(node: &Node, hook: &Value) -> String {
     let bearer = format!("Bearer {}", node.token());
     let fields = [("authorization", bearer.as_str()), ("content-type", "application/x-www-form-urlencoded")];
     let added = request(node.control(), "POST", "/api/v1/webhooks", &fields, hook.to_string().as_bytes()).unwrap();
     assert_eq!(added.status, 200, "{}", added.body);
-    assert!(!added.body.contains("signs with"), "the secret is not told again: {}", added.body);
+    assert!(!added.body.contains("signs with"), "the response omits the secret: {}", added.body);
     added.json()["url"].as_str().unwrap().to_owned()
 }
 
@@ -187,7 +194,7 @@ fn module(node: &Node, version: u32) -> String {
 }
 
 fn serves(node: &Node, service: &str, version: &str) -> bool {
-    matches!(node.get(service, "/version"), Ok(answer) if answer.status == 200 && answer.body.trim() == version)
+    matches!(node.get(service, "/version"), Ok(response) if response.status == 200 && response.body.trim() == version)
 }
 
 #[test]
@@ -199,7 +206,7 @@ fn a_push_is_served_and_a_thousand_forged_replayed_reordered_and_oversized_deliv
     let refused = node.api("POST", "/api/v1/webhooks", &hook.to_string());
     assert!(refused.status == 400 && refused.body.contains("allow_hosts"), "{}", refused.body);
     allow_hosts(&node, &["127.0.0.1"]);
-    let infra = add(&node, &hook);
+    let infra = add_webhook(&node, &hook);
 
     let wasm = std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm")).unwrap();
     origin.push("web.wasm", &wasm);
@@ -208,86 +215,97 @@ fn a_push_is_served_and_a_thousand_forged_replayed_reordered_and_oversized_deliv
         let (before, after) = origin.push("services/shop/service.toml", module(&node, version).as_bytes());
         let body = payload("myorg/infra", &before, &after);
         // While its repository cannot be read, a push is kept.
-        let is_unread = version == 2;
-        if is_unread {
+        let is_unreadable = version == 2;
+        if is_unreadable {
             allow_hosts(&node, &[]);
         }
-        let begun = Instant::now();
-        let answer = send(&node, &infra, &format!("d{version}"), &signature(INFRA_SECRET, &body), &body);
-        assert_eq!(answer.0, 202, "{}", answer.1);
-        if is_unread {
-            let list = || node.orca(&["webhooks", "list"]).succeeded().stdout;
-            wait_until("the reason", WAIT_TIMEOUT, || list().contains("the push is pending"));
+        let start_time = Instant::now();
+        let response = send_delivery(&node, &infra, &format!("d{version}"), &signature(INFRA_SECRET, &body), &body);
+        assert_eq!(response.0, 202, "{}", response.1);
+        if is_unreadable {
+            wait_until("the reason", WAIT_TIMEOUT, || webhook_list_contains(&node, "the push is pending"));
             allow_hosts(&node, &["127.0.0.1"]);
         }
         wait_until("the pushed version", WAIT_TIMEOUT, || serves(&node, "web", &version.to_string()));
-        println!("push to serving, a module: {:?}", begun.elapsed());
+        println!("push to serving, a module: {:?}", start_time.elapsed());
         pushed.push(body);
-        let is_done = || !node.json(&["webhooks", "list"])["webhooks"][0]["busy"].as_bool().unwrap();
-        wait_until("the end of the push", WAIT_TIMEOUT, is_done);
+        wait_until("the end of the push", WAIT_TIMEOUT, || {
+            !node.json(&["webhooks", "list"])["webhooks"][0]["busy"].as_bool().unwrap()
+        });
     }
+
     let history = node.orca(&["history", &node.name("web")]).succeeded();
     let (_, last) = origin.push("README", b"It changes nothing that runs.");
     assert!(history.stdout.contains("Anna Berg, commit"), "{history}");
 
     // A hook for one service replaces its replicas, like `orca redeploy`.
-    let app = add(&node, &json!({"repo": "myorg/web", "service_name": node.name("web"), "secret": APP_SECRET}));
+    let app = add_webhook(&node, &json!({"repo": "myorg/web", "service_name": node.name("web"), "secret": APP_SECRET}));
     let body = payload("myorg/web", &"1".repeat(40), &"2".repeat(40));
-    let answer = send(&node, &app, "a1", &signature(APP_SECRET, &body), &body);
-    assert_eq!(answer.0, 202, "{}", answer.1);
-    let revisions = || node.history("web")["revisions"].as_array().unwrap().len();
-    wait_until("a revision by the push", WAIT_TIMEOUT, || revisions() == 4);
-    let is_idle = || {
-        let hooks = node.json(&["webhooks", "list"]);
-        hooks["webhooks"].as_array().unwrap().iter().all(|hook| !hook["busy"].as_bool().unwrap())
-    };
-    wait_until("the end of all pushes", WAIT_TIMEOUT, is_idle);
+    let response = send_delivery(&node, &app, "a1", &signature(APP_SECRET, &body), &body);
+    assert_eq!(response.0, 202, "{}", response.1);
+    wait_until("a revision by the push", WAIT_TIMEOUT, || revision_count(&node) == 4);
+    wait_until("the end of all pushes", WAIT_TIMEOUT, || are_webhooks_idle(&node));
 
     let before = node.json(&["webhooks", "list"]);
     let new = payload("myorg/infra", &origin.git(&["-C", "work", "rev-parse", "HEAD~1"]), &last);
-    let right = signature(INFRA_SECRET, &new);
-    let mut answers = std::collections::BTreeMap::new();
+    let valid_signature = signature(INFRA_SECRET, &new);
+    let mut counts = std::collections::BTreeMap::new();
     for number in 0..1_000usize {
         let delivery = format!("x{number}");
         let old = &pushed[number / 8 % pushed.len()];
-        let (kind, wanted, answer) = match number % 8 {
-            0 => ("another secret", 401, send(&node, &infra, &delivery, &signature(APP_SECRET, &new), &new)),
-            1 => ("no signature", 401, send(&node, &infra, &delivery, "", &new)),
+        let (kind, expected_status, response) = match number % 8 {
+            0 => ("another secret", 401, send_delivery(&node, &infra, &delivery, &signature(APP_SECRET, &new), &new)),
+            1 => ("no signature", 401, send_delivery(&node, &infra, &delivery, "", &new)),
             2 => {
                 let mut changed = new.clone();
                 changed[number % new.len()] ^= 1;
-                ("a changed body", 401, send(&node, &infra, &delivery, &right, &changed))
+                ("a changed body", 401, send_delivery(&node, &infra, &delivery, &valid_signature, &changed))
             }
-            3 => ("another hook's signature", 401, send(&node, &app, &delivery, &right, &new)),
-            4 => ("a replay", 200, send(&node, &infra, "d1", &signature(INFRA_SECRET, old), old)),
-            5 => ("a replay as new", 200, send(&node, &infra, &delivery, &signature(INFRA_SECRET, old), old)),
-            6 => ("a replay at a service", 200, send(&node, &app, &delivery, &signature(APP_SECRET, &body), &body)),
-            _ => ("too large", 413, send_large(&node, &infra, &delivery, &right)),
+            3 => ("another hook's signature", 401, send_delivery(&node, &app, &delivery, &valid_signature, &new)),
+            4 => ("a replay", 200, send_delivery(&node, &infra, "d1", &signature(INFRA_SECRET, old), old)),
+            5 => ("a replay as new", 200, send_delivery(&node, &infra, &delivery, &signature(INFRA_SECRET, old), old)),
+            6 => (
+                "a replay at a service",
+                200,
+                send_delivery(&node, &app, &delivery, &signature(APP_SECRET, &body), &body),
+            ),
+            _ => ("too large", 413, send_oversized_delivery(&node, &infra, &delivery, &valid_signature)),
         };
-        assert_eq!(answer.0, wanted, "{kind}: {}", answer.1);
-        *answers.entry(kind).or_insert(0) += 1;
+        assert_eq!(response.0, expected_status, "{kind}: {}", response.1);
+        *counts.entry(kind).or_insert(0) += 1;
     }
-    println!("refused or ignored: {answers:?}");
-    assert_eq!(node.json(&["webhooks", "list"]), before, "nothing was begun");
-    assert_eq!(revisions(), 4);
+
+    println!("refused or ignored: {counts:?}");
+    assert_eq!(node.json(&["webhooks", "list"]), before, "no delivery started a deploy");
+    assert_eq!(revision_count(&node), 4);
     assert!(serves(&node, "web", "3"));
 
     // None of these prevents a real push from being accepted.
-    assert_eq!(send(&node, &infra, "last", &right, &new).0, 202);
-    wait_until("the end of the last push", WAIT_TIMEOUT, is_idle);
+    assert_eq!(send_delivery(&node, &infra, "last", &valid_signature, &new).0, 202);
+    wait_until("the end of the last push", WAIT_TIMEOUT, || are_webhooks_idle(&node));
     let list = node.orca(&["webhooks", "list"]).succeeded();
     assert!(list.stdout.contains("nothing to change"), "{list}");
-    assert_eq!(revisions(), 4);
+    assert_eq!(revision_count(&node), 4);
+}
+
+fn are_webhooks_idle(node: &Node) -> bool {
+    let hooks = node.json(&["webhooks", "list"]);
+    hooks["webhooks"].as_array().unwrap().iter().all(|hook| !hook["busy"].as_bool().unwrap())
+}
+
+fn revision_count(node: &Node) -> usize {
+    node.history("web")["revisions"].as_array().unwrap().len()
 }
 
 #[test]
-fn a_broken_push_changes_nothing_and_says_why_and_polling_follows_the_branch() {
+fn a_broken_push_is_reported_and_changes_nothing_and_polling_follows_the_branch() {
     let node = Node::start();
     let origin = Origin::new(&node);
     let wasm = std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm")).unwrap();
     origin.push("web.wasm", &wasm);
     origin.push("services/shop/service.toml", module(&node, 1).as_bytes());
     let file = node.directory().join("cluster.toml");
+
     // The URL as users copy it from a browser.
     let repo = origin.url().replace(".git", "");
     let text = format!("[gitops]\nrepo = \"{repo}\"\ninterval = 5\nallow_hosts = [\"127.0.0.1\"]\nprune = true\n");
@@ -296,16 +314,17 @@ fn a_broken_push_changes_nothing_and_says_why_and_polling_follows_the_branch() {
     wait_until("the first version", WAIT_TIMEOUT, || serves(&node, "web", "1"));
 
     origin.push("services/shop/service.toml", module(&node, 2).replace("domain", "domian").as_bytes());
-    let events = || node.orca(&["events"]).succeeded().stdout;
-    wait_until("the reason", WAIT_TIMEOUT, || events().contains("did not pass") || events().contains("service.toml:"));
+    wait_until("the reason", WAIT_TIMEOUT, || {
+        event_log(&node).contains("did not pass") || event_log(&node).contains("service.toml:")
+    });
     assert!(serves(&node, "web", "1"));
-    assert!(events().contains("push-failed"), "{}", events());
+    assert!(event_log(&node).contains("push-failed"), "{}", event_log(&node));
 
     let linked = origin.directory.join("work/services/linked");
     std::fs::create_dir(&linked).unwrap();
     std::os::unix::fs::symlink("../../../service.toml", linked.join("service.toml")).unwrap();
     origin.push("services/shop/service.toml", module(&node, 1).as_bytes());
-    wait_until("the link", WAIT_TIMEOUT, || events().contains("outside the repository"));
+    wait_until("the link", WAIT_TIMEOUT, || event_log(&node).contains("outside the repository"));
     std::fs::remove_dir_all(&linked).unwrap();
 
     // A service that a user stopped stays stopped, and is not removed.
@@ -315,22 +334,26 @@ fn a_broken_push_changes_nothing_and_says_why_and_polling_follows_the_branch() {
     assert_eq!(node.status("web")["state"], "stopped");
 }
 
+fn event_log(node: &Node) -> String {
+    node.orca(&["events"]).succeeded().stdout
+}
+
 #[test]
-fn a_pushed_container_whose_image_is_there_is_served() {
+fn a_pushed_container_whose_image_exists_is_served() {
     requires_docker!();
     let node = Node::start();
     let origin = Origin::new(&node);
     allow_hosts(&node, &["127.0.0.1"]);
     let hook = json!({"repo": origin.url(), "service_name": "infra", "secret": INFRA_SECRET, "infra": true});
-    let infra = add(&node, &hook);
+    let infra = add_webhook(&node, &hook);
     for version in ["1", "2"] {
         let text = format!("project = \"{}\"\n{}", node.project(), container("web", version, ""));
         let (before, after) = origin.push("service.toml", text.as_bytes());
         let body = payload("myorg/infra", &before, &after);
-        let begun = Instant::now();
-        assert_eq!(send(&node, &infra, version, &signature(INFRA_SECRET, &body), &body).0, 202);
+        let start_time = Instant::now();
+        assert_eq!(send_delivery(&node, &infra, version, &signature(INFRA_SECRET, &body), &body).0, 202);
         wait_until("the pushed version", WAIT_TIMEOUT, || serves(&node, "web", version));
-        println!("push to serving, a container: {:?}", begun.elapsed());
+        println!("push to serving, a container: {:?}", start_time.elapsed());
     }
 }
 
@@ -339,88 +362,96 @@ fn an_image_that_is_published_after_its_push_is_deployed() {
     requires_docker!();
     let registry = Registry::start(None);
     let image = format!("{}/myorg/web:main", registry.address);
-    let publish = |version: &str| {
-        docker(&["tag", &format!("orca-test/app:{version}"), &image]);
-        docker(&["push", &image]);
-        docker(&["rmi", &image]);
-    };
-    publish("1");
+    publish_version(&image, "1");
     let node = Node::start();
     let toml = format!(
         "[[service]]\nname = \"web\"\nimage = \"{image}\"\nport = 8080\ndomain = \"web.test\"\nroutes = [\"/*\"]\n"
     );
+
     node.deploy(&toml).succeeded();
-    let url = add(&node, &json!({"repo": "myorg/web", "service_name": "web", "secret": APP_SECRET}));
+    let url = add_webhook(&node, &json!({"repo": "myorg/web", "service_name": "web", "secret": APP_SECRET}));
     let path = &url[url.find("/api/").unwrap()..];
-    let reports = |text: &str| node.orca(&["webhooks", "list"]).succeeded().stdout.contains(text);
 
     let commit = "2".repeat(40);
     let body = payload("myorg/web", &"1".repeat(40), &commit);
-    assert_eq!(send(&node, &url, "push", &signature(APP_SECRET, &body), &body).0, 202);
-    wait_until("the old image", WAIT_TIMEOUT, || reports("no new image yet"));
+    assert_eq!(send_delivery(&node, &url, "push", &signature(APP_SECRET, &body), &body).0, 202);
+    wait_until("the old image", WAIT_TIMEOUT, || webhook_list_contains(&node, "no new image yet"));
 
-    publish("2");
+    publish_version(&image, "2");
     let run = json!({"conclusion": "success", "event": "push", "head_branch": "main", "head_sha": commit});
     let body = json!({"workflow_run": run, "repository": {"full_name": "myorg/web"}}).to_string();
     let signed = signature(APP_SECRET, body.as_bytes());
     let fields = [("x-github-event", "workflow_run"), ("x-hub-signature-256", signed.as_str())];
-    let workflow = || request(node.control(), "POST", path, &fields, body.as_bytes()).unwrap().status;
-    assert_eq!(workflow(), 202);
-    wait_until("the new image", WAIT_TIMEOUT, || reports("with a new image") && serves(&node, "web", "2"));
-    assert_eq!(workflow(), 200, "the commit is complete");
+    let send_workflow_run = || request(node.control(), "POST", path, &fields, body.as_bytes()).unwrap().status;
+    assert_eq!(send_workflow_run(), 202);
+    wait_until("the new image", WAIT_TIMEOUT, || {
+        webhook_list_contains(&node, "with a new image") && serves(&node, "web", "2")
+    });
+    assert_eq!(send_workflow_run(), 200, "the commit is complete");
 
-    let docker_hub = |token: &str, tag: &str| {
-        let body = json!({"push_data": {"tag": tag}, "repository": {"repo_name": "myorg/web"}}).to_string();
-        let path = format!("{path}?token={}", percent_encoded(token.as_bytes()));
-        request(node.control(), "POST", &path, &[], body.as_bytes()).unwrap().status
-    };
-    assert_eq!(docker_hub(INFRA_SECRET, "main"), 401);
-    assert_eq!(docker_hub(APP_SECRET, "other"), 200);
-    assert_eq!(docker_hub(APP_SECRET, "main"), 202);
-    assert_eq!(docker_hub(APP_SECRET, "main"), 200, "a replay");
+    assert_eq!(send_docker_hub_delivery(&node, path, INFRA_SECRET, "main"), 401);
+    assert_eq!(send_docker_hub_delivery(&node, path, APP_SECRET, "other"), 200);
+    assert_eq!(send_docker_hub_delivery(&node, path, APP_SECRET, "main"), 202);
+    assert_eq!(send_docker_hub_delivery(&node, path, APP_SECRET, "main"), 200, "a replay");
     wait_until("a revision by Docker Hub", WAIT_TIMEOUT, || {
         node.history("web")["revisions"].as_array().unwrap().len() == 4
     });
+}
+
+fn send_docker_hub_delivery(node: &Node, path: &str, token: &str, tag: &str) -> u16 {
+    let body = json!({"push_data": {"tag": tag}, "repository": {"repo_name": "myorg/web"}}).to_string();
+    let path = format!("{path}?token={}", percent_encoded(token.as_bytes()));
+    request(node.control(), "POST", &path, &[], body.as_bytes()).unwrap().status
+}
+
+fn webhook_list_contains(node: &Node, text: &str) -> bool {
+    node.orca(&["webhooks", "list"]).succeeded().stdout.contains(text)
+}
+
+fn publish_version(image: &str, version: &str) {
+    docker(&["tag", &format!("orca-test/app:{version}"), image]);
+    docker(&["push", image]);
+    docker(&["rmi", image]);
 }
 
 #[test]
 fn an_image_that_moves_its_data_is_reported_by_a_deploy_a_redeploy_and_a_push() {
     requires_docker!();
     let registry = Registry::start(None);
-    let publish = |tag: &str, pgdata: &str| {
-        let image = format!("{}/myorg/db:{tag}", registry.address);
-        let container = docker(&["create", "orca-test/app:1"]).trim().to_owned();
-        docker(&["commit", "--change", &format!("ENV PGDATA={pgdata}"), &container, &image]);
-        docker(&["rm", &container]);
-        docker(&["push", &image]);
-        docker(&["rmi", &image]);
-        format!(
-            "[[service]]\nname = 'db'\nimage = '{image}'\nport = 8080\nvolume = {{ name = 'data', path = '/data' }}\n"
-        )
-    };
     let node = Node::start();
-    let first = node.deploy(&publish("1", "/data")).succeeded();
+    let first = node.deploy(&publish_with_pgdata(&registry, "1", "/data")).succeeded();
     assert!(!first.stderr.contains("PGDATA"), "{first}");
 
-    let deployed = node.deploy(&publish("2", "/data/deployed")).succeeded();
+    let deployed = node.deploy(&publish_with_pgdata(&registry, "2", "/data/deployed")).succeeded();
     assert!(deployed.stderr.contains("/data/deployed"), "{deployed}");
 
     let origin = Origin::new(&node);
     allow_hosts(&node, &["127.0.0.1"]);
     let hook = json!({"repo": origin.url(), "service_name": "infra", "secret": INFRA_SECRET, "infra": true});
-    let url = add(&node, &hook);
-    let text = format!("project = '{}'\n{}", node.project(), publish("3", "/data/pushed"));
+    let url = add_webhook(&node, &hook);
+    let text = format!("project = '{}'\n{}", node.project(), publish_with_pgdata(&registry, "3", "/data/pushed"));
     let (before, after) = origin.push("service.toml", text.as_bytes());
     let body = payload("myorg/infra", &before, &after);
-    assert_eq!(send(&node, &url, "push", &signature(INFRA_SECRET, &body), &body).0, 202);
+    assert_eq!(send_delivery(&node, &url, "push", &signature(INFRA_SECRET, &body), &body).0, 202);
     wait_until("the warning in the result of the push", WAIT_TIMEOUT, || {
         node.orca(&["webhooks", "list", "--json"]).succeeded().stdout.contains("PGDATA is /data/pushed")
     });
     wait_until("the end of the rollout", WAIT_TIMEOUT, || node.status("db")["rollout"].is_null());
 
-    publish("3", "/redeployed");
+    publish_with_pgdata(&registry, "3", "/redeployed");
     let redeployed = node.orca(&["redeploy", &node.name("db")]).succeeded();
     assert!(redeployed.stderr.contains("/redeployed"), "{redeployed}");
+}
+
+/// Pushes an image with this `PGDATA`, and returns a service that uses it.
+fn publish_with_pgdata(registry: &Registry, tag: &str, pgdata: &str) -> String {
+    let image = format!("{}/myorg/db:{tag}", registry.address);
+    let container = docker(&["create", "orca-test/app:1"]).trim().to_owned();
+    docker(&["commit", "--change", &format!("ENV PGDATA={pgdata}"), &container, &image]);
+    docker(&["rm", &container]);
+    docker(&["push", &image]);
+    docker(&["rmi", &image]);
+    format!("[[service]]\nname = 'db'\nimage = '{image}'\nport = 8080\nvolume = {{ name = 'data', path = '/data' }}\n")
 }
 
 #[test]
@@ -428,27 +459,21 @@ fn a_form_from_gitea_is_deployed_and_a_force_push_raises_an_alert() {
     let node = Node::start();
     let origin = Origin::new(&node);
     allow_hosts(&node, &["127.0.0.1"]);
-    let url =
-        add(&node, &json!({"repo": origin.url(), "service_name": "infra", "secret": INFRA_SECRET, "infra": true}));
+    let url = add_webhook(
+        &node,
+        &json!({"repo": origin.url(), "service_name": "infra", "secret": INFRA_SECRET, "infra": true}),
+    );
     let path = &url[url.find("/api/").unwrap()..];
-    // Gitea signs the JSON, not the form.
-    let announce = |secret: &str, (before, after): &(String, String)| {
-        let json = payload("myorg/infra", before, after);
-        let signed = signature(secret, &json);
-        let fields = [("x-gitea-event", "push"), ("x-gitea-signature", signed.trim_start_matches("sha256="))];
-        let form = format!("payload={}", percent_encoded(&json));
-        request(node.control(), "POST", path, &fields, form.as_bytes()).unwrap().status
-    };
     let wasm = std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm")).unwrap();
     origin.push("web.wasm", &wasm);
     let first = origin.push("services/shop/service.toml", module(&node, 1).as_bytes());
-    assert_eq!(announce(APP_SECRET, &first), 401);
-    assert_eq!(announce(INFRA_SECRET, &first), 202);
+    assert_eq!(send_gitea_form(&node, path, APP_SECRET, &first), 401);
+    assert_eq!(send_gitea_form(&node, path, INFRA_SECRET, &first), 202);
     wait_until("the first version", WAIT_TIMEOUT, || serves(&node, "web", "1"));
 
     origin.git(&["-C", "work", "reset", "--quiet", "--hard", "HEAD~1"]);
     let (_, rewritten) = origin.push("services/shop/service.toml", module(&node, 2).as_bytes());
-    assert_eq!(announce(INFRA_SECRET, &(first.1, rewritten)), 202);
+    assert_eq!(send_gitea_form(&node, path, INFRA_SECRET, &(first.1, rewritten)), 202);
     wait_until("the alert", WAIT_TIMEOUT, || {
         let events = node.orca(&["events"]).succeeded().stdout;
         events.contains("push-failed") && events.contains("was rewritten")
@@ -461,9 +486,19 @@ fn a_form_from_gitea_is_deployed_and_a_force_push_raises_an_alert() {
     for _ in 0..5 {
         origin.git(&["-C", "work", "commit", "--quiet", "--allow-empty", "--message", "Change nothing"]);
     }
+
     let later = origin.push("services/shop/service.toml", module(&node, 3).as_bytes());
-    assert_eq!(announce(INFRA_SECRET, &later), 202);
+    assert_eq!(send_gitea_form(&node, path, INFRA_SECRET, &later), 202);
     wait_until("the later commit", WAIT_TIMEOUT, || serves(&node, "web", "3"));
+}
+
+/// Delivers a push as a form, and returns the status. Gitea signs the JSON, not the form.
+fn send_gitea_form(node: &Node, path: &str, secret: &str, (before, after): &(String, String)) -> u16 {
+    let json = payload("myorg/infra", before, after);
+    let signed = signature(secret, &json);
+    let fields = [("x-gitea-event", "push"), ("x-gitea-signature", signed.trim_start_matches("sha256="))];
+    let form = format!("payload={}", percent_encoded(&json));
+    request(node.control(), "POST", path, &fields, form.as_bytes()).unwrap().status
 }
 
 #[test]
@@ -471,19 +506,21 @@ fn a_delivery_may_reach_any_server() {
     let node = Node::start();
     let other = node.join("n2", &[]);
     node.deploy(&crate::support::probe("web", "")).succeeded();
-    let url = add(&node, &json!({"repo": "myorg/web", "service_name": "web", "secret": APP_SECRET}));
+    let url = add_webhook(&node, &json!({"repo": "myorg/web", "service_name": "web", "secret": APP_SECRET}));
     let body = payload("myorg/web", &"1".repeat(40), &"2".repeat(40));
-    assert_eq!(send(&other, &url, "a", &signature(INFRA_SECRET, &body), &body).0, 401);
+    assert_eq!(send_delivery(&other, &url, "a", &signature(INFRA_SECRET, &body), &body).0, 401);
+
     // The other server may learn of the webhook slightly later.
-    let right = signature(APP_SECRET, &body);
+    let valid_signature = signature(APP_SECRET, &body);
     // 200 if an earlier attempt was accepted and its response was lost.
-    let is_taken = || matches!(send(&other, &url, "a", &right, &body).0, 200 | 202);
-    wait_until("a server that knows the webhook", WAIT_TIMEOUT, is_taken);
+    let is_accepted = || matches!(send_delivery(&other, &url, "a", &valid_signature, &body).0, 200 | 202);
+    wait_until("a server that knows the webhook", WAIT_TIMEOUT, is_accepted);
     wait_until("a revision by the push", WAIT_TIMEOUT, || {
         node.history("web")["revisions"].as_array().unwrap().len() == 2
     });
-    let (status, answer) = send(&node, &url, "b", &signature(APP_SECRET, &body), &body);
-    assert!(status == 200 && answer.contains("already been processed"), "{answer}");
+
+    let (status, response) = send_delivery(&node, &url, "b", &signature(APP_SECRET, &body), &body);
+    assert!(status == 200 && response.contains("already been processed"), "{response}");
 }
 
 #[test]
@@ -494,31 +531,46 @@ fn a_pull_request_has_a_preview_until_it_is_closed_and_a_fork_has_none() {
     let add = ["webhooks", "add", "myorg/web", "--previews", node.project()];
     node.orca(&add).exited(2).says(&["would change nothing"]);
     let hook = node.json(&[&add[..], &["--image", "web=orca-test/app:{number}"]].concat());
-    let (url, secret) = (hook["url"].as_str().unwrap(), hook["secret"].as_str().unwrap());
-    let deliver = |action: &str, second: u8, source: u64| {
-        let repo = |id: u64| json!({"id": id, "full_name": "myorg/web"});
-        let pull_request = json!({
-            "number": 2, "updated_at": format!("2026-01-02T03:04:0{second}Z"),
-            "head": {"ref": "fix", "sha": "2".repeat(40), "repo": repo(source)},
-            "base": {"ref": "main", "repo": repo(1)},
-        });
-        let body = json!({"action": action, "pull_request": pull_request}).to_string();
-        let signed = signature(secret, body.as_bytes());
-        let fields = [("x-github-event", "pull_request"), ("x-hub-signature-256", signed.as_str())];
-        request(node.control(), "POST", &url[url.find("/api/").unwrap()..], &fields, body.as_bytes()).unwrap()
-    };
-    let previews = || node.json(&["env", "list"])["previews"].as_array().unwrap().len();
+    let url = hook["url"].as_str().unwrap();
+    let secret = hook["secret"].as_str().unwrap();
 
-    let fork = deliver("opened", 1, 9);
-    assert!(fork.status == 200 && fork.body.contains("fork"), "{}", fork.body);
-    assert_eq!(deliver("opened", 1, 1).status, 202);
+    let (status, body) = send_pull_request_event(&node, url, secret, "opened", 1, 9);
+    assert!(status == 200 && body.contains("fork"), "{body}");
+    assert_eq!(send_pull_request_event(&node, url, secret, "opened", 1, 1).0, 202);
     wait_until("the preview", WAIT_TIMEOUT, || {
-        let answer = request(node.proxy(), "GET", "/version", &[("host", "pr-2.web.test")], b"");
-        answer.is_ok_and(|answer| answer.status == 200 && answer.body.trim() == "2")
+        let response = request(node.proxy(), "GET", "/version", &[("host", "pr-2.web.test")], b"");
+        response.is_ok_and(|response| response.status == 200 && response.body.trim() == "2")
     });
     assert!(serves(&node, "web", "1"));
-    assert_eq!(deliver("closed", 2, 1).status, 202);
-    wait_until("the removal", WAIT_TIMEOUT, || previews() == 0);
-    assert_eq!(deliver("opened", 1, 1).status, 200, "a replay does not create it again");
+    assert_eq!(send_pull_request_event(&node, url, secret, "closed", 2, 1).0, 202);
+    wait_until("the removal", WAIT_TIMEOUT, || preview_count(&node) == 0);
+    assert_eq!(send_pull_request_event(&node, url, secret, "opened", 1, 1).0, 200, "a replay does not create it again");
     node.orca(&["webhooks", "list"]).succeeded().prints(&["pull request 2: closed; removed"]);
+}
+
+/// Delivers an event for pull request 2, whose branch is in the repository with the ID `source`. The base has ID 1.
+fn send_pull_request_event(
+    node: &Node,
+    url: &str,
+    secret: &str,
+    action: &str,
+    timestamp_second: u8,
+    source: u64,
+) -> (u16, String) {
+    let repo = |id: u64| json!({"id": id, "full_name": "myorg/web"});
+    let pull_request = json!({
+        "number": 2, "updated_at": format!("2026-01-02T03:04:0{timestamp_second}Z"),
+        "head": {"ref": "fix", "sha": "2".repeat(40), "repo": repo(source)},
+        "base": {"ref": "main", "repo": repo(1)},
+    });
+    let body = json!({"action": action, "pull_request": pull_request}).to_string();
+    let signed = signature(secret, body.as_bytes());
+    let fields = [("x-github-event", "pull_request"), ("x-hub-signature-256", signed.as_str())];
+    let response =
+        request(node.control(), "POST", &url[url.find("/api/").unwrap()..], &fields, body.as_bytes()).unwrap();
+    (response.status, response.body)
+}
+
+fn preview_count(node: &Node) -> usize {
+    node.json(&["env", "list"])["previews"].as_array().unwrap().len()
 }

@@ -1,6 +1,7 @@
 //! The last part of the acceptance test: a canary outlasts the loss of the old replica's node.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use orca_test_bed::Part;
 use serde_json::Value;
@@ -24,26 +25,27 @@ impl Shop {
             self.machines.write(1, &format!("{PROJECT}/service.toml"), file);
             self.orca(&["deploy", "-y", "-f", PROJECT]).succeeded();
         }
+
         let (lost, _) = wait_for("the old replica", WAIT_TIMEOUT, || self.canary_nodes(1)?.get(&1).copied());
         let survivor = lost % 3 + 1;
         self.machines.machine(lost).kill(Part::Machine).unwrap();
 
         wait_until("a waiting canary with both revisions on the remaining nodes", WAIT_TIMEOUT, || {
-            self.canary_nodes(survivor).is_some_and(|nodes| nodes.len() == 2 && nodes.values().all(|it| *it != lost))
+            self.canary_nodes(survivor)
+                .is_some_and(|nodes| nodes.len() == 2 && nodes.values().all(|node| *node != lost))
         });
+
         let address = self.machines.machine(survivor).address();
-        let version = || http(address, 80, HOST, "GET /version");
         for expected in ["1", "2"] {
             wait_until("the proxy to reach both revisions", WAIT_TIMEOUT, || {
-                version().is_ok_and(|body| body == expected)
+                get_version(address).is_ok_and(|body| body == expected)
             });
         }
-        let canary_requests = || (0..100).filter(|_| version().unwrap() == "2").count();
-        let share = canary_requests();
+        let share = count_canary_requests(address);
         assert!((1..30).contains(&share), "the canary got {share} of 100 requests");
 
         self.machines.orca(survivor, &["-y", "rollback", SERVICE]).succeeded();
-        assert_eq!(canary_requests(), 0, "the canary can still be cancelled");
+        assert_eq!(count_canary_requests(address), 0, "the canary can still be cancelled");
         self.log("a node loss during a canary");
     }
 
@@ -51,13 +53,23 @@ impl Shop {
     fn canary_nodes(&self, server: u8) -> Option<BTreeMap<u64, u8>> {
         // There is no status during an election.
         let status =
-            Some(self.machines.orca(server, &["status", SERVICE, "--json"])).filter(|ran| ran.code == 0)?.json();
+            Some(self.machines.orca(server, &["status", SERVICE, "--json"])).filter(|output| output.code == 0)?.json();
         let service = Some(&status["services"][0]).filter(|service| service["state"] == "canary")?;
-        let placed = |replica: &Value| {
-            let node = NODES.into_iter().find(|node| replica["node_name"] == format!("n{node}"))?;
-            Some((replica["revision"].as_u64()?, node))
-        };
         let replicas = service["replicas"].as_array()?.iter();
-        replicas.filter(|replica| replica["phase"] == "ready").map(placed).collect()
+        replicas.filter(|replica| replica["phase"] == "ready").map(revision_and_node).collect()
     }
+}
+
+fn revision_and_node(replica: &Value) -> Option<(u64, u8)> {
+    let node = NODES.into_iter().find(|node| replica["node_name"] == format!("n{node}"))?;
+    Some((replica["revision"].as_u64()?, node))
+}
+
+fn get_version(address: Ipv4Addr) -> std::io::Result<String> {
+    http(address, 80, HOST, "GET /version")
+}
+
+/// Sends 100 requests, and counts those that the canary serves.
+fn count_canary_requests(address: Ipv4Addr) -> usize {
+    (0..100).filter(|_| get_version(address).unwrap() == "2").count()
 }

@@ -14,9 +14,9 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use crate::support::{WAIT_TIMEOUT, wait_until};
 
-/// Between two requests of one client.
+/// The pause between two requests of one client.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Requests of one client, far more than the test has time for.
+/// The limit on the requests of one client. It is far more than the test has time for.
 const REQUESTS_MAX: u64 = 100_000;
 
 /// Sends a request through a node and returns the body of a 200 response.
@@ -45,22 +45,24 @@ impl Clients {
 
     pub fn start_with_interval(nodes: &[Ipv4Addr], request: &Arc<Request>, interval: Duration) -> Clients {
         let results = Arc::new(Mutex::new(Results::default()));
-        let start = |(index, &node): (u64, &Ipv4Addr)| {
+        let mut threads = Vec::new();
+        for (index, &node) in (0_u64..).zip(nodes) {
             let (stop, stopped) = mpsc::channel();
-            let (results, request) = (results.clone(), request.clone());
-            let client = move || {
+            let results = results.clone();
+            let request = request.clone();
+            let thread = thread::spawn(move || {
                 for number in index * REQUESTS_MAX..(index + 1) * REQUESTS_MAX {
-                    let begun = Instant::now();
+                    let start_time = Instant::now();
                     let response = request(node, number);
-                    results.lock().unwrap().record(node, number, response, begun.elapsed());
+                    results.lock().unwrap().record(node, number, response, start_time.elapsed());
                     if stopped.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
                         break;
                     }
                 }
-            };
-            (stop, thread::spawn(client))
-        };
-        let threads = (0..).zip(nodes).map(start).collect();
+            });
+            threads.push((stop, thread));
+        }
+
         Clients { results, threads }
     }
 
@@ -71,14 +73,13 @@ impl Clients {
     /// Waits for further responses through every node, and asserts that no request has failed so far.
     #[track_caller]
     pub fn check(&self, step: &str) -> Results {
-        let results = || self.results();
-        let before = results().acknowledged;
+        let before = self.results().acknowledged;
         wait_until(&format!("responses through every node after {step}"), WAIT_TIMEOUT, || {
-            let Results { acknowledged, failures, .. } = results();
+            let Results { acknowledged, failures, .. } = self.results();
             let clients: BTreeSet<u64> = acknowledged.difference(&before).map(|number| number / REQUESTS_MAX).collect();
             clients.len() == self.threads.len() || !failures.is_empty()
         });
-        let results = results();
+        let results = self.results();
         assert!(results.failures.is_empty(), "requests failed during {step}: {:#?}", results.failures);
         results
     }
@@ -101,14 +102,14 @@ impl Clients {
 }
 
 impl Results {
-    fn record(&mut self, node: Ipv4Addr, number: u64, response: io::Result<String>, took: Duration) {
-        self.slowest = self.slowest.max(took);
+    fn record(&mut self, node: Ipv4Addr, number: u64, response: io::Result<String>, elapsed: Duration) {
+        self.slowest = self.slowest.max(elapsed);
         match response {
             Ok(body) => {
                 self.acknowledged.insert(number);
                 self.bodies.insert(body);
             }
-            Err(error) => self.failures.push(format!("request {number} through {node}, after {took:?}: {error}")),
+            Err(error) => self.failures.push(format!("request {number} through {node}, after {elapsed:?}: {error}")),
         }
     }
 }
@@ -121,8 +122,8 @@ pub fn trusting(root: &str) -> Arc<ClientConfig> {
 }
 
 /// `line` is the method and the path.
-pub fn https(trust: &Arc<ClientConfig>, node: Ipv4Addr, host: &'static str, line: &str) -> io::Result<String> {
-    let tls = ClientConnection::new(trust.clone(), host.try_into().unwrap()).unwrap();
+pub fn https(tls_config: &Arc<ClientConfig>, node: Ipv4Addr, host: &'static str, line: &str) -> io::Result<String> {
+    let tls = ClientConnection::new(tls_config.clone(), host.try_into().unwrap()).unwrap();
     exchange(StreamOwned::new(tls, connect(node, 443)?), host, line)
 }
 
@@ -138,7 +139,7 @@ fn connect(node: Ipv4Addr, port: u16) -> io::Result<TcpStream> {
 }
 
 fn exchange(mut stream: impl Read + Write, host: &str, line: &str) -> io::Result<String> {
-    // HTTP/1.0, so that the body is not chunked.
+    // The request uses HTTP/1.0, so that the response body is not chunked.
     stream.write_all(format!("{line} HTTP/1.0\r\nHost: {host}\r\nContent-Length: 0\r\n\r\n").as_bytes())?;
     let mut response = BufReader::new(stream);
     let mut head = String::new();

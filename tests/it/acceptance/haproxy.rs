@@ -28,6 +28,7 @@ impl Shop {
         let settings = self.machines.run(1, &["cat", &path]).succeeded().stdout;
         self.machines.write(1, &path, format!("{settings}{table}"));
         self.deploy(1);
+
         for node in self.addresses() {
             wait_until("the health path", WAIT_TIMEOUT, || {
                 http(node, 80, "any.test", &format!("GET {HEALTH_PATH}")).is_ok_and(|body| body == "ok")
@@ -47,6 +48,7 @@ impl Shop {
                     .unwrap();
             }
         }
+
         let file = self.machines.bed().directory().join("haproxy.cfg");
         std::fs::write(&file, config).unwrap();
         let mut command = Command::new("/usr/sbin/haproxy");
@@ -59,11 +61,24 @@ impl Shop {
     /// The client is the third machine, so its address differs from that of HAProxy.
     pub(super) fn check_client_address(&self, balancer: &LoadBalancer) {
         self.machines.write(3, "/etc/issuer.pem", self.pebble.issuing_root());
-        let (via, url) = (format!("::{}:{}", balancer.address, balancer.https_port), format!("https://{SHOP}/client"));
+        let connect_to = format!("::{}:{}", balancer.address, balancer.https_port);
+        let url = format!("https://{SHOP}/client");
         let forged = "X-Forwarded-For: 192.0.2.99";
-        let curl =
-            ["curl", "-fsS", "--noproxy", "*", "--cacert", "/etc/issuer.pem", "--connect-to", &via, "-H", forged, &url];
+        let curl = [
+            "curl",
+            "-fsS",
+            "--noproxy",
+            "*",
+            "--cacert",
+            "/etc/issuer.pem",
+            "--connect-to",
+            &connect_to,
+            "-H",
+            forged,
+            &url,
+        ];
         let client = self.machines.machine(3).address().to_string();
+
         // HAProxy takes the nodes in turn.
         for _ in self.addresses() {
             assert_eq!(self.machines.run(3, &curl).succeeded().stdout.trim(), client);
@@ -75,14 +90,17 @@ impl Shop {
     }
 
     pub(super) fn check_maintenance(&self, balancer: &LoadBalancer) {
-        let request = || http(balancer.address, balancer.http_port, STATUS, "GET /version");
         self.orca(&["maintenance", "on", "shop/status"]).succeeded();
         wait_until("the maintenance page", WAIT_TIMEOUT, || {
-            request().is_err_and(|error| error.to_string().contains("down for maintenance"))
+            request_status_page(balancer).is_err_and(|error| error.to_string().contains("down for maintenance"))
         });
         self.orca(&["maintenance", "off", "shop/status"]).succeeded();
         for node in self.addresses() {
             wait_until("the end of maintenance", WAIT_TIMEOUT, || http(node, 80, STATUS, "GET /version").is_ok());
         }
     }
+}
+
+fn request_status_page(balancer: &LoadBalancer) -> std::io::Result<String> {
+    http(balancer.address, balancer.http_port, STATUS, "GET /version")
 }

@@ -8,7 +8,7 @@ use super::clients::{Clients, Request};
 use super::{NODES, Shop};
 use crate::support::{WAIT_TIMEOUT, wait_for};
 
-/// Probes and `psql` connect locally.
+/// Lists the application's connections. Probes and `psql` connect locally, so they are excluded.
 const BACKENDS: &str = "SELECT pid, host(client_addr) FROM pg_stat_activity WHERE client_addr <> '127.0.0.1'";
 /// Orca stores a forwarded connection that was not held only after one second.
 const ESTABLISHED: &str = "backend_start < now() - interval '2 seconds'";
@@ -22,14 +22,15 @@ impl Shop {
     /// The connections to the database, once every replica of the application has one and Orca forwards at least one.
     /// Those were opened while the database was replaced.
     pub(super) fn pooled_connections(&self) -> Backends {
-        let connected = || {
-            let backends = self.backends(ESTABLISHED);
-            // Each node has one replica and a /16 block. Orca connects from the first address of a subnet in that block.
-            let nodes: BTreeSet<u8> = backends.values().map(|client| client.octets()[1]).collect();
-            let has_forwarded = backends.values().any(|client| client.octets()[3] == 1);
-            (nodes.len() == NODES.len() && has_forwarded).then_some(backends)
-        };
-        wait_for("a database connection from every replica, and a forwarded one", WAIT_TIMEOUT, connected).0
+        let (backends, _) =
+            wait_for("a database connection from every replica, and a forwarded one", WAIT_TIMEOUT, || {
+                let backends = self.backends(ESTABLISHED);
+                // Each node has one replica and a /16 block. Orca connects from the first address of a subnet in that block.
+                let nodes: BTreeSet<u8> = backends.values().map(|client| client.octets()[1]).collect();
+                let has_forwarded = backends.values().any(|client| client.octets()[3] == 1);
+                (nodes.len() == NODES.len() && has_forwarded).then_some(backends)
+            });
+        backends
     }
 
     /// A pool may have grown, but it must not have lost a connection.
@@ -49,20 +50,22 @@ impl Shop {
         writers.check("the second replacement of the database");
         let mut acknowledged = writers.stop().acknowledged;
         for node in NODES {
-            let (step, first) = (format!("a crash of n{node}"), u64::from(node) * ORDERS_PER_CRASH);
+            let step = format!("a crash of n{node}");
+            let first_order = u64::from(node) * ORDERS_PER_CRASH;
             let crashing = self.machines.machine(node).address();
             let others: Vec<Ipv4Addr> = self.addresses().into_iter().filter(|other| *other != crashing).collect();
             let write = Arc::clone(write);
-            let write: Arc<Request> = Arc::new(move |address, order| write(address, first + order));
+            let write: Arc<Request> = Arc::new(move |address, order| write(address, first_order + order));
             let writers = Clients::start(&others, &write);
             let before = self.pooled_connections();
             self.machines.interrupt_orca(node, "systemctl kill --signal=KILL orca", || drop(writers.check(&step)));
             self.machines.wait_for_voters(node, NODES.len());
             writers.check(&step);
-            acknowledged.extend(writers.stop().acknowledged.into_iter().map(|order| first + order));
+            acknowledged.extend(writers.stop().acknowledged.into_iter().map(|order| first_order + order));
             self.check_connections_kept(&before, &step);
             self.log(&format!("{step}: {} database connections kept", before.len()));
         }
+
         let stored = self.rows();
         assert!(stored.is_superset(&acknowledged), "lost rows: {:?}", acknowledged.difference(&stored));
     }
@@ -72,7 +75,7 @@ impl Shop {
         let select = || self.orca(&["exec", "shop/db", "--", "psql", "-At", "-c", &query]);
         // The command fails during an election, and until the database's node has reconnected.
         let (selected, _) =
-            wait_for("the database's connections", WAIT_TIMEOUT, || Some(select()).filter(|ran| ran.code == 0));
+            wait_for("the database's connections", WAIT_TIMEOUT, || Some(select()).filter(|output| output.code == 0));
         let rows = selected.stdout.lines().map(|row| row.split_once('|').unwrap());
         rows.map(|(pid, client)| (pid.parse().unwrap(), client.parse().unwrap())).collect()
     }

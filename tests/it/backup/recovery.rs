@@ -21,62 +21,73 @@ fn get(machines: &Cluster, service: &str, path: &str) -> Option<String> {
 fn the_runbook_restores_three_lost_servers() {
     requires_machines!();
     let machines = Cluster::machines(3, Init::Systemd);
-    let sh = |machine: u8, script: &str| machines.run(machine, &["sh", "-ec", script]).succeeded();
-    let all_alive = || {
-        let alive = || machines.orca(1, &["nodes", "--json"]).stdout.matches("\"condition\":\"alive\"").count();
-        wait_until("three nodes", WAIT_TIMEOUT, || alive() == 3);
-    };
     machines.machine(1).found().unwrap();
     for other in [2, 3] {
         machines.machine(other).join(&machines.machine(1), "--server").unwrap();
     }
-    all_alive();
+    wait_for_three_nodes(&machines);
 
     // The database has no placement rule. Only n2 has its image, and so its volume and its backup.
-    sh(2, "docker tag orca-test/app:1 orca-test/app:local");
+    run_shell(&machines, 2, "docker tag orca-test/app:1 orca-test/app:local");
     machines.write(1, "/root/shop/probe.wasm", include_bytes!("../../fixtures/probe.wasm"));
     machines.write(1, "/root/shop/cluster.toml", "[backup]\nrepository = \"/mnt/backups\"\n");
     let db = container("db", "local", "volume = { name = \"data\", path = \"/data\" }");
     let api = module("api", "probe.wasm".as_ref(), "env = { VERSION = \"${secrets.WORD}\" }");
     machines.write(1, "/root/shop/service.toml", db + &api);
-    sh(1, "printf kept | orca secrets set WORD --project shop; orca deploy -y -f /root/shop");
-    sh(2, "printf precious > $(docker volume inspect -f '{{.Mountpoint}}' orca-shop.data)/row");
-    sh(1, "orca backup create; cp /etc/orca/unseal.key /root/unseal.key; rm -r /root/shop");
-    let key = sh(1, "orca backup key").stdout;
+    run_shell(&machines, 1, "printf kept | orca secrets set WORD --project shop; orca deploy -y -f /root/shop");
+    run_shell(&machines, 2, "printf precious > $(docker volume inspect -f '{{.Mountpoint}}' orca-shop.data)/row");
+    run_shell(&machines, 1, "orca backup create; cp /etc/orca/unseal.key /root/unseal.key; rm -r /root/shop");
+    let key = run_shell(&machines, 1, "orca backup key").stdout;
     for machine in 1..=3 {
-        sh(machine, WIPE);
+        run_shell(&machines, machine, WIPE);
     }
 
-    let run = |machine: u8, script: &str, token: &str| -> Ran {
-        let mut command = machines.machine(machine).command("env").unwrap();
-        command.args(["RESTIC_REPOSITORY=/mnt/backups", "UNSEAL_KEY_FILE=/root/unseal.key"]);
-        command.arg(format!("RESTIC_PASSWORD={}", key.trim())).arg(format!("JOIN_TOKEN={token}"));
-        command.arg(format!("FIRST_SERVER={}", machines.machine(1).control())).args(["sh", "-ec", script]);
-        Running::start(command, b"").end().succeeded()
-    };
     let blocks: Vec<&str> = RUNBOOK.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
     let [extract, create, start, token, join, restore, finish] = blocks[..] else { panic!("{blocks:?}") };
-    run(1, extract, "");
-    run(1, create, "");
-    // As after a kill before the last step, and then after it.
-    sh(1, "mv /var/lib/orca/raft /var/lib/orca/raft.restoring");
-    run(1, create, "");
-    run(1, create, "").says(&["orca backup restore shop/db", "orca-test/app:local"]);
-    run(1, start, "");
+    run_runbook_step(&machines, &key, 1, extract, "");
+    run_runbook_step(&machines, &key, 1, create, "");
+
+    // The step can be repeated if it was killed just before its final rename, and also after it has completed.
+    run_shell(&machines, 1, "mv /var/lib/orca/raft /var/lib/orca/raft.restoring");
+    run_runbook_step(&machines, &key, 1, create, "");
+    run_runbook_step(&machines, &key, 1, create, "").says(&["orca backup restore shop/db", "orca-test/app:local"]);
+    run_runbook_step(&machines, &key, 1, start, "");
+
     for other in [2, 3] {
-        let line = run(1, token, "").stdout;
-        run(other, join, line.split_whitespace().last().unwrap());
+        let line = run_runbook_step(&machines, &key, 1, token, "").stdout;
+        run_runbook_step(&machines, &key, other, join, line.split_whitespace().last().unwrap());
     }
-    all_alive();
+
+    wait_for_three_nodes(&machines);
     wait_until("the module", WAIT_TIMEOUT, || {
         get(&machines, "api", "/version").is_some_and(|text| text.trim() == "kept")
     });
+
     for machine in 1..=3 {
-        assert_eq!(sh(machine, "docker volume ls -q").stdout, "", "the database waits for its data");
+        assert_eq!(run_shell(&machines, machine, "docker volume ls -q").stdout, "", "the database waits for its data");
     }
-    run(1, restore, "");
+    run_runbook_step(&machines, &key, 1, restore, "");
     wait_until("the database", WAIT_TIMEOUT, || get(&machines, "db", "/file?/data/row").as_deref() == Some("precious"));
-    run(1, finish, "");
-    let tokens = sh(2, "orca token list").stdout;
+
+    run_runbook_step(&machines, &key, 1, finish, "");
+    let tokens = run_shell(&machines, 2, "orca token list").stdout;
     assert!(tokens.contains("restorer") && tokens.lines().count() == 1, "{tokens}");
+}
+
+/// Runs a block of the runbook with the variables that it expects. `key` is the repository's password.
+fn run_runbook_step(machines: &Cluster, key: &str, machine: u8, script: &str, token: &str) -> Ran {
+    let mut command = machines.machine(machine).command("env").unwrap();
+    command.args(["RESTIC_REPOSITORY=/mnt/backups", "UNSEAL_KEY_FILE=/root/unseal.key"]);
+    command.arg(format!("RESTIC_PASSWORD={}", key.trim())).arg(format!("JOIN_TOKEN={token}"));
+    command.arg(format!("FIRST_SERVER={}", machines.machine(1).control())).args(["sh", "-ec", script]);
+    Running::start(command, b"").end().succeeded()
+}
+
+fn wait_for_three_nodes(machines: &Cluster) {
+    let alive = || machines.orca(1, &["nodes", "--json"]).stdout.matches("\"condition\":\"alive\"").count();
+    wait_until("three nodes", WAIT_TIMEOUT, || alive() == 3);
+}
+
+fn run_shell(machines: &Cluster, machine: u8, script: &str) -> Ran {
+    machines.run(machine, &["sh", "-ec", script]).succeeded()
 }

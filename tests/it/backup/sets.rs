@@ -5,60 +5,69 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use super::{VOLUME, World};
-use crate::support::{WAIT_TIMEOUT, container, docker, requires_docker, wait_until};
+use super::{BackupFixture, VOLUME};
+use crate::support::{Node, WAIT_TIMEOUT, container, docker, requires_docker, wait_until};
 
 const WAL: &str = "[[service.volume]]\nname = \"wal\"\npath = \"/wal\"\n";
 const CACHE: &str = "[[service.volume]]\nname = \"cache\"\npath = \"/cache\"\nbackup = false\n";
 
-fn directory(docker_volume: &str) -> PathBuf {
+fn mount_point(docker_volume: &str) -> PathBuf {
     docker(&["volume", "inspect", "--format", "{{.Mountpoint}}", docker_volume]).trim().into()
 }
 
 /// The snapshots that `orca backup create` reports.
-fn create(world: &World, more: &[&str]) -> Vec<Value> {
-    let ran = world.node.orca(&[&["backup", "create", &world.node.name("web"), "--json"], more].concat()).succeeded();
-    let steps = ran.stdout.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+fn create_backup(fixture: &BackupFixture, extra: &[&str]) -> Vec<Value> {
+    let output =
+        fixture.node.orca(&[&["backup", "create", &fixture.node.name("web"), "--json"], extra].concat()).succeeded();
+    let steps = output.stdout.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     steps.filter_map(|step| step.get("made").cloned()).collect()
 }
 
 #[test]
 fn all_volumes_are_restored_from_one_instant_and_the_replaced_data_is_kept() {
     requires_docker!();
-    let world = World::start("pause_secs = 60\n");
-    let (node, web) = (&world.node, world.node.name("web"));
+    let fixture = BackupFixture::start("pause_secs = 60\n");
+    let node = &fixture.node;
+    let web = fixture.node.name("web");
     let before = "[service.backup]\nbefore = [\"/orca-test-app\", \"write\", \"/data/dump\"]\n";
+
     node.deploy(&container("web", "1", &format!("{VOLUME}{WAL}{CACHE}{before}"))).succeeded();
-    let rows = [world.volume(), directory(&format!("orca-{}.wal", node.project()))].map(|volume| volume.join("row"));
-    let write = |text: &str| rows.iter().for_each(|row| fs::write(row, text).unwrap());
-    write("first");
-    let set = create(&world, &[]);
+    let rows =
+        [fixture.volume(), mount_point(&format!("orca-{}.wal", node.project()))].map(|volume| volume.join("row"));
+    write_all_files(&rows, "first");
+    let set = create_backup(&fixture, &[]);
     assert_eq!((set.len(), &set[0]["at"]), (2, &set[1]["at"]), "{set:?}");
     assert!(set.iter().all(|snapshot| snapshot["copied"] == "frozen"), "{set:?}");
     node.orca(&["status", &web]).succeeded().prints(&["cache: not backed up"]);
 
-    write("second");
-    assert_eq!(create(&world, &["--exclude", "wal"]).len(), 1);
+    write_all_files(&rows, "second");
+    assert_eq!(create_backup(&fixture, &["--exclude", "wal"]).len(), 1);
     node.orca(&["backup", "create", &web, "--exclude", "wall"]).exited(2).says(&["no volume `wall`"]);
 
     let restored =
         node.orca(&["backup", "restore", &web, "-y", "--snapshot", set[1]["id"].as_str().unwrap()]).succeeded();
     assert_eq!(node.status("web")["ready"], 1);
     assert_eq!(rows.each_ref().map(|row| fs::read_to_string(row).unwrap()), ["first", "first"]);
+
     let kept = restored.stderr.split("is kept in the Docker volume ").skip(1);
     let kept =
-        kept.map(|rest| fs::read_to_string(directory(rest.split_whitespace().next().unwrap()).join("row")).unwrap());
+        kept.map(|rest| fs::read_to_string(mount_point(rest.split_whitespace().next().unwrap()).join("row")).unwrap());
     assert_eq!(Vec::from_iter(kept), ["second", "second"], "{restored}");
+}
+
+fn write_all_files(rows: &[PathBuf], text: &str) {
+    rows.iter().for_each(|row| fs::write(row, text).unwrap());
 }
 
 #[test]
 fn a_missing_volume_is_not_backed_up_and_can_be_restored_after_a_rename() {
     requires_docker!();
-    let world = World::start("keep = { last = 1 }\n");
-    let (node, web) = (&world.node, world.node.name("web"));
+    let fixture = BackupFixture::start("keep = { last = 1 }\n");
+    let node = &fixture.node;
+    let web = fixture.node.name("web");
     node.deploy(&container("web", "1", VOLUME)).succeeded();
-    fs::write(world.volume().join("row"), "precious").unwrap();
-    create(&world, &[]);
+    fs::write(fixture.volume().join("row"), "precious").unwrap();
+    create_backup(&fixture, &[]);
 
     let renamed = container("web", "1", &VOLUME.replace("\"data\"", "\"store\""));
     node.deploy(&renamed).exited(6).says(&["orca volume rename", "--allow-empty-volumes"]);
@@ -71,6 +80,7 @@ fn a_missing_volume_is_not_backed_up_and_can_be_restored_after_a_rename() {
     wait_until("a missing volume", WAIT_TIMEOUT, || {
         node.orca(&["volume", "ls"]).succeeded().stdout.contains("missing")
     });
+
     node.orca(&["backup", "create", &web]).exited(1).prints(&["it is missing on its node"]);
     node.orca(&["backup", "restore", &web, "-y"]).succeeded();
     assert_eq!(node.text("web", "/file?/data/row"), "precious");
@@ -79,58 +89,67 @@ fn a_missing_volume_is_not_backed_up_and_can_be_restored_after_a_rename() {
 #[test]
 fn a_drill_runs_the_check_on_a_copy_and_a_copy_without_a_pause_is_a_warning() {
     requires_docker!();
-    let world = World::start("");
-    let (node, web) = (&world.node, world.node.name("web"));
-    let deploy = |check: &str| {
-        let backup = format!("[service.backup]\npause_secs = 0\ncheck = [\"/orca-test-app\", {check}]\n");
-        node.deploy(&container("web", "1", &format!("{VOLUME}{backup}"))).succeeded();
-    };
-    deploy("\"write\", \"/data/checked\"");
+    let fixture = BackupFixture::start("");
+    let node = &fixture.node;
+    let web = fixture.node.name("web");
+    deploy_with_check(node, "\"write\", \"/data/checked\"");
     node.orca(&["backup", "create", &web]).succeeded().prints(&["warning: not a point-in-time copy"]);
     node.orca(&["status", &web]).succeeded().prints(&["warning: not a point-in-time copy"]);
     node.orca(&["events", &web]).succeeded().prints(&["not a point-in-time copy"]);
 
     node.orca(&["backup", "drill", &web]).succeeded().prints(&["restorable as of"]);
-    assert!(!world.volume().join("checked").exists());
-    deploy("\"exit\", \"3\"");
+    assert!(!fixture.volume().join("checked").exists());
+    deploy_with_check(node, "\"exit\", \"3\"");
     node.orca(&["backup", "drill", &web]).exited(1).prints(&["the check command exited with 3"]);
     let filter = format!("name=orca-{}.", node.project());
     assert_eq!(docker(&["volume", "ls", "--quiet", "--filter", &filter]).lines().count(), 1);
 }
 
+fn deploy_with_check(node: &Node, check: &str) {
+    let backup = format!("[service.backup]\npause_secs = 0\ncheck = [\"/orca-test-app\", {check}]\n");
+    node.deploy(&container("web", "1", &format!("{VOLUME}{backup}"))).succeeded();
+}
+
 #[test]
 fn a_host_directory_and_an_image_volume_are_restored_together() {
     requires_docker!();
-    let place = tempfile::tempdir().unwrap();
-    let host = place.path().join("db");
+    let temporary = tempfile::tempdir().unwrap();
+    let host = temporary.path().join("db");
     fs::create_dir(&host).unwrap();
-    let world = World::start(&format!("[policy]\nallow_host = [\"{}\"]\n", host.display()));
-    let (node, web) = (&world.node, world.node.name("web"));
-    let (base, tag) = (format!("orca-{}-base", node.project()), format!("volume-{}", node.project()));
+    let fixture = BackupFixture::start(&format!("[policy]\nallow_host = [\"{}\"]\n", host.display()));
+    let node = &fixture.node;
+    let web = fixture.node.name("web");
+    let base = format!("orca-{}-base", node.project());
+    let tag = format!("volume-{}", node.project());
     docker(&["create", "--name", &base, "orca-test/app:1"]);
     docker(&["commit", "--change", "VOLUME /store", &base, &format!("orca-test/app:{tag}")]);
     docker(&["rm", &base]);
     let mount = format!("volume = {{ host = \"{}\", path = \"/host\", backup = true }}", host.display());
     node.deploy(&container("web", &tag, &format!("pull_policy = \"never\"\nuser = \"0\"\n{mount}"))).succeeded();
     node.orca(&["exec", &web, "--", "/orca-test-app", "write", "/store/row"]).succeeded();
-    let listed = || node.json(&["volume", "ls"])["volumes"].as_array().unwrap().clone();
-    wait_until("the records of both volumes", WAIT_TIMEOUT, || listed().len() == 2);
-    let image = listed().iter().find_map(|volume| volume["location"]["docker"].as_str().map(directory)).unwrap();
-    let rows = [host.join("row"), image.join("row")];
-    let write = |text: &str| rows.iter().for_each(|row| fs::write(row, text).unwrap());
-    write("first");
-    assert_eq!(create(&world, &[]).len(), 2);
+    wait_until("the records of both volumes", WAIT_TIMEOUT, || list_volumes(node).len() == 2);
 
-    write("second");
+    let image =
+        list_volumes(node).iter().find_map(|volume| volume["location"]["docker"].as_str().map(mount_point)).unwrap();
+    let rows = [host.join("row"), image.join("row")];
+    write_all_files(&rows, "first");
+    assert_eq!(create_backup(&fixture, &[]).len(), 2);
+
+    write_all_files(&rows, "second");
     node.orca(&["backup", "restore", &web, "-y"]).succeeded();
     assert_eq!([node.text("web", "/file?/host/row"), node.text("web", "/file?/store/row")], ["first", "first"]);
-    for volume in listed() {
+    for volume in list_volumes(node) {
         let copy = &volume["retained"][0];
         let on_host = copy["location"]["host"].as_str().map(PathBuf::from);
         assert_eq!(copy["expires"].is_null(), on_host.is_some(), "{volume}");
-        let kept = on_host.unwrap_or_else(|| directory(copy["location"]["docker"].as_str().unwrap()));
+        let kept = on_host.unwrap_or_else(|| mount_point(copy["location"]["docker"].as_str().unwrap()));
         assert_eq!(fs::read_to_string(kept.join("row")).unwrap(), "second");
     }
+
     node.orca(&["rm", "-y", "--volumes", &web]).succeeded();
     docker(&["rmi", &format!("orca-test/app:{tag}")]);
+}
+
+fn list_volumes(node: &Node) -> Vec<Value> {
+    node.json(&["volume", "ls"])["volumes"].as_array().unwrap().clone()
 }

@@ -45,17 +45,20 @@ fn the_tunnel_works_behind_ufw_with_the_suggested_rules() {
         machines.run(node, &["ufw", "--force", "enable"]).succeeded();
         machines.run(node, &["ufw", "status", "verbose"]).succeeded().prints(&["deny (incoming)"]);
     }
-    let missing_rules = |node: u8| -> Vec<String> {
-        let report = machines.orca(node, &["install-service", "--json"]).succeeded().json();
-        serde_json::from_value(report["firewall_missing"].clone()).unwrap()
-    };
+
     // The second machine needs its rules before it joins, and both have the same ports.
-    let rules = missing_rules(1);
+    let rules = missing_firewall_rules(&machines, 1);
     eprintln!("rules: {rules:#?}");
     for node in [1, 2] {
         machines.run(node, &["sh", "-ec", &rules.join("\n")]).succeeded();
     }
+
     scenario::run(&machines);
     // The scenario leaves the second machine switched off.
-    assert_eq!(missing_rules(1), Vec::<String>::new());
+    assert_eq!(missing_firewall_rules(&machines, 1), Vec::<String>::new());
+}
+
+fn missing_firewall_rules(machines: &Cluster, node: u8) -> Vec<String> {
+    let report = machines.orca(node, &["install-service", "--json"]).succeeded().json();
+    serde_json::from_value(report["firewall_missing"].clone()).unwrap()
 }

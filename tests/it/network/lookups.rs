@@ -34,27 +34,23 @@ fn musl_and_go_resolve_services_during_restarts_and_slow_external_names() {
     machine.deploy(1, &format!("[[service]]\nname = \"web\"\nimage = \"{IMAGE}\"\nport = 8080\n")).succeeded();
     let web = machine.container(1, "it/web");
     let mut clients = PROGRAMS.map(|program| Dialog::start(&machine, 1, &web, &[program]));
-    let mut look_up = |name: &str| {
-        let begun = Instant::now();
-        clients.iter_mut().for_each(|client| client.send(name));
-        (clients.each_mut().map(Dialog::receive), begun.elapsed())
-    };
     let (expected, _) = wait_for("the service's address", WAIT_TIMEOUT, || {
-        Some(look_up("api.other").0).filter(|found| found.iter().all(|address| address.starts_with("10.212.")))
+        Some(look_up(&mut clients, "api.other").0)
+            .filter(|found| found.iter().all(|address| address.starts_with("10.212.")))
     });
 
-    let (found, took) = look_up("slow.example.test");
+    let (found, elapsed) = look_up(&mut clients, "slow.example.test");
     assert_eq!(found, ["192.0.2.7"; 2], "from {PROGRAMS:?}");
-    assert!(took >= Duration::from_millis(2500), "the response took only {took:?}");
+    assert!(elapsed >= Duration::from_millis(2500), "the response took only {elapsed:?}");
 
     for operation in ["reload", "restart"] {
         let mut slowest = Duration::ZERO;
         thread::scope(|scope| {
             let running = scope.spawn(|| machine.run(1, &["systemctl", operation, "orca"]).succeeded());
             wait_until(&format!("the end of the {operation}"), WAIT_TIMEOUT, || {
-                let (found, took) = look_up("api.other");
-                assert_eq!(found, expected, "from {PROGRAMS:?} during a {operation}, after {took:?}");
-                slowest = slowest.max(took);
+                let (found, elapsed) = look_up(&mut clients, "api.other");
+                assert_eq!(found, expected, "from {PROGRAMS:?} during a {operation}, after {elapsed:?}");
+                slowest = slowest.max(elapsed);
                 running.is_finished()
             });
         });
@@ -63,8 +59,15 @@ fn musl_and_go_resolve_services_during_restarts_and_slow_external_names() {
     }
 
     machine.run(1, &["systemctl", "kill", "--signal=KILL", "orca"]).succeeded();
-    let (found, took) = look_up("api.other");
-    assert_eq!(found, expected, "from {PROGRAMS:?} after a crash, after {took:?}");
-    eprintln!("a lookup after a crash took {took:.1?}");
-    assert!(took >= WAITED, "the lookup was not made while Orca was absent");
+    let (found, elapsed) = look_up(&mut clients, "api.other");
+    assert_eq!(found, expected, "from {PROGRAMS:?} after a crash, after {elapsed:?}");
+    eprintln!("a lookup after a crash took {elapsed:.1?}");
+    assert!(elapsed >= WAITED, "the lookup was not made while Orca was absent");
+}
+
+/// Resolves a name with both programs, and returns their results and the elapsed time.
+fn look_up(clients: &mut [Dialog; 2], name: &str) -> ([String; 2], Duration) {
+    let start_time = Instant::now();
+    clients.iter_mut().for_each(|client| client.send(name));
+    (clients.each_mut().map(Dialog::receive), start_time.elapsed())
 }

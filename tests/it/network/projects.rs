@@ -16,7 +16,7 @@ const BATCH: usize = 25;
 #[test]
 fn one_node_runs_250_projects() {
     let machine = Cluster::start(1, 0);
-    let begun = Instant::now();
+    let start_time = Instant::now();
     for first in (0..PROJECTS).step_by(BATCH) {
         for number in first..first + BATCH {
             let directory = machine.bed().directory().join(format!("shared/{first}/services/p{number}"));
@@ -28,7 +28,7 @@ fn one_node_runs_250_projects() {
             fs::write(directory.join("service.toml"), service).unwrap();
         }
         machine.orca(1, &["deploy", "-y", "-f", &format!("/srv/shared/{first}")]).succeeded();
-        eprintln!("{:>6.1?} {} projects", begun.elapsed(), first + BATCH);
+        eprintln!("{:>6.1?} {} projects", start_time.elapsed(), first + BATCH);
     }
 
     let status = machine.orca(1, &["status", "--json"]).succeeded().json();
@@ -52,5 +52,5 @@ fn one_node_runs_250_projects() {
         subnets.insert(address.octets()[2]);
     }
     assert_eq!(subnets.len(), PROJECTS);
-    eprintln!("{:>6.1?} all names resolved", begun.elapsed());
+    eprintln!("{:>6.1?} all names resolved", start_time.elapsed());
 }

@@ -24,33 +24,29 @@ fn a_tenfold_load_adds_replicas_within_30_seconds_and_their_removal_drops_no_req
     for machine in 1..=3 {
         cluster.install(machine, &[]);
     }
+
     cluster.wait_for_voters(1, 3);
-    let file = |version: &str| {
-        container("web", version, "autoscale = { max = 8, requests_per_second = 14, scale_down_after_secs = 20 }")
-            + &container("packed", "1", "replicas = 3\nresources.memory = \"32Mi\"\nplacement.strategy = \"binpack\"")
-    };
-    cluster.deploy(1, &file("1")).succeeded();
+    cluster.deploy(1, &services("1")).succeeded();
     let packed = status(&cluster, "it/packed");
     let nodes = packed["replicas"].as_array().unwrap().iter().map(|replica| replica["node_name"].as_str().unwrap());
     assert_eq!(BTreeSet::from_iter(nodes).len(), 1, "{packed}");
 
-    let load = |machine, rate| {
-        Load::start(cluster.target(machine, "web"), Rates { keep_alive: rate, close: 0, ..Rates::plain() })
-    };
     let web = || status(&cluster, "it/web");
-    let base = load(1, LOW);
+    let base = start_load(&cluster, 1, LOW);
     wait_until("a measurement", WAIT_TIMEOUT, || !web()["autoscale"]["evaluation"].is_null());
     assert_eq!(web()["wanted"], 1);
-    let step = load(2, HIGH - LOW);
-    let took = wait_until("the replicas for the tenfold load", SCALE_UP_WITHIN, || web()["ready"] == NEEDED);
-    eprintln!("{NEEDED} replicas were ready {took:.1?} after the step");
+
+    let step = start_load(&cluster, 2, HIGH - LOW);
+    let elapsed = wait_until("the replicas for the tenfold load", SCALE_UP_WITHIN, || web()["ready"] == NEEDED);
+    eprintln!("{NEEDED} replicas were ready {elapsed:.1?} after the step");
     cluster.orca(1, &["why", "it/web"]).succeeded().prints(&["requests/s per replica (target 14)"]);
     cluster.orca(1, &["scale", "it/web", "2"]).says(&["[service.autoscale]"]);
 
-    cluster.deploy(1, &file("2")).succeeded();
-    // Longer than the window.
+    cluster.deploy(1, &services("2")).succeeded();
+    // The load continues for longer than the scale-down window.
     step.go_on(30 * (HIGH - LOW) as usize);
     assert_eq!(web()["wanted"], NEEDED);
+
     let step = step.stop();
     wait_until("one replica", 2 * WAIT_TIMEOUT, || web()["replicas"].as_array().unwrap().len() == 1);
     for tally in [step, base.stop()] {
@@ -58,8 +54,21 @@ fn a_tenfold_load_adds_replicas_within_30_seconds_and_their_removal_drops_no_req
     }
 
     let events = cluster.orca(1, &["events", "it/web", "--last", "500"]).succeeded().stdout;
-    let count = |line: &str| line.split_once("autoscaled from ")?.1.split(' ').nth(2)?.parse::<u64>().ok();
-    let counts: Vec<u64> = events.lines().filter_map(count).collect();
-    let peak = counts.iter().position(|count| *count == NEEDED).unwrap();
+    let counts: Vec<u64> = events.lines().filter_map(autoscaled_count).collect();
+    let peak = counts.iter().position(|replicas| *replicas == NEEDED).unwrap();
     assert!(counts[..=peak].is_sorted() && counts[peak..].is_sorted_by(|a, b| a > b), "{events}");
+}
+
+/// The new replica count in an autoscaling event.
+fn autoscaled_count(line: &str) -> Option<u64> {
+    line.split_once("autoscaled from ")?.1.split(' ').nth(2)?.parse::<u64>().ok()
+}
+
+fn start_load(cluster: &Cluster, machine: u8, rate: u32) -> Load {
+    Load::start(cluster.target(machine, "web"), Rates { keep_alive: rate, close: 0, ..Rates::plain() })
+}
+
+fn services(version: &str) -> String {
+    container("web", version, "autoscale = { max = 8, requests_per_second = 14, scale_down_after_secs = 20 }")
+        + &container("packed", "1", "replicas = 3\nresources.memory = \"32Mi\"\nplacement.strategy = \"binpack\"")
 }

@@ -17,23 +17,27 @@ const DEVICE: &str = "/dev/stand-in-gpu";
 #[test]
 fn the_only_gpu_reaches_its_container_through_cdi_and_passes_to_the_successor() {
     let cluster = start();
-    let status = |service: &str, path: &str| {
-        let host = format!("{service}.test");
-        request(cluster.target(1, service).address, "GET", path, &[("host", &host)], b"").unwrap().status
-    };
     let device = format!("/file?{DEVICE}");
-    let file = |version: &str| container("model", version, "resources.gpu.count = 1") + &container("web", "1", "");
-    cluster.deploy(1, &file("1")).succeeded();
-    assert_eq!((status("model", &device), status("web", &device)), (200, 404));
+    cluster.deploy(1, &services("1")).succeeded();
+    assert_eq!((response_status(&cluster, "model", &device), response_status(&cluster, "web", &device)), (200, 404));
     cluster.orca(1, &["nodes"]).succeeded().prints(&["NVIDIA L4 (23034Mi)", "assigned to r"]);
 
     let load = Load::start(cluster.target(1, "model"), Rates { keep_alive: 10, close: 5, ..Rates::plain() });
     load.go_on(20);
-    cluster.deploy(1, &file("2")).succeeded();
+    cluster.deploy(1, &services("2")).succeeded();
     load.go_on(20);
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
-    assert_eq!(status("model", &device), 200);
+    assert_eq!(response_status(&cluster, "model", &device), 200);
+}
+
+fn services(version: &str) -> String {
+    container("model", version, "resources.gpu.count = 1") + &container("web", "1", "")
+}
+
+fn response_status(cluster: &Cluster, service: &str, path: &str) -> u16 {
+    let host = format!("{service}.test");
+    request(cluster.target(1, service).address, "GET", path, &[("host", &host)], b"").unwrap().status
 }
 
 fn start() -> Cluster {
@@ -52,6 +56,7 @@ fn start() -> Cluster {
     for program in DOCKER_PROGRAMS {
         machine.replace_file(program, &Path::new(&packages).join(program)).unwrap();
     }
+
     machine.boot().unwrap();
     cluster.install(1, &[]);
     wait_until("the GPU in `orca nodes`", WAIT_TIMEOUT, || cluster.orca(1, &["nodes"]).stdout.contains(UUID));

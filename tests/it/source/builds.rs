@@ -96,10 +96,11 @@ fn check_options(machines: &Cluster, builds: &BuildLog) {
         ("kept.log", "kept"),
     ];
     deploy(machines, "options", &files).succeeded();
-    assert_eq!(get(machines, "web", "/"), Ok("hello".to_owned()));
-    assert_eq!(get(machines, "web", "/kept.log"), Ok("kept".to_owned()));
+    assert_eq!(get(machines, "web", "/").unwrap(), "hello");
+    assert_eq!(get(machines, "web", "/kept.log").unwrap(), "kept");
+
     let ignored = get(machines, "web", "/debug.log");
-    assert!(ignored.as_ref().is_err_and(|error| error.contains(" 404 ")), "{ignored:?}");
+    assert!(ignored.as_ref().is_err_and(|error| error.to_string().contains(" 404 ")), "{ignored:?}");
     machines.orca(1, &["job", "run", "it/report"]).succeeded().prints(&["42 orders"]);
     assert_eq!(builds.count(), 2, "{}", builds.text());
 
@@ -107,12 +108,13 @@ fn check_options(machines: &Cluster, builds: &BuildLog) {
     assert_eq!(builds.count(), 2, "an ignored file is not part of the source: {}", builds.text());
 
     deploy(machines, "options", &[("service.toml", &SERVICES.replace("hello", "welcome"))]).succeeded();
-    assert_eq!(get(machines, "web", "/"), Ok("welcome".to_owned()));
+    assert_eq!(get(machines, "web", "/").unwrap(), "welcome");
     assert_eq!(builds.count(), 3, "{}", builds.text());
 
     machines.orca(1, &["deploy", "web", "--rebuild", "-f", "/srv/shared/options"]).succeeded();
     assert_eq!(builds.text().matches("--no-cache").count(), 1, "{}", builds.text());
     assert!(deploy(machines, "options", &[]).succeeded().stdout.contains("Nothing to change"));
+
     let redeployed = machines.orca(1, &["redeploy", "it/web"]).succeeded();
     assert!(!redeployed.stderr.contains("pull failed"), "{redeployed}");
 }
@@ -153,25 +155,19 @@ fn check_push(machines: &Cluster) {
         origin.url()
     );
     deploy(machines, "pushed", &[("service.toml", &service)]).succeeded();
-    assert_eq!(get(machines, "pushed", "/"), Ok("first".to_owned()));
+    assert_eq!(get(machines, "pushed", "/").unwrap(), "first");
 
-    let post = |path: &str, headers: &[&str], body: &str| {
-        let url = format!("http://127.0.0.1:6880{path}");
-        let mut curl = vec!["curl", "--silent", "--fail-with-body", "--data-raw", body, &url];
-        curl.extend(headers.iter().flat_map(|header| ["--header", header]));
-        machines.run(1, &curl).succeeded()
-    };
     let token = machines.orca(1, &["--quiet", "token", "create", "test", "--role", "admin"]).succeeded().stdout;
     let bearer = format!("Authorization: Bearer {}", token.trim());
     let hook = serde_json::json!({ "repo": origin.url(), "service_name": "it/pushed", "secret": SECRET }).to_string();
-    let url = post("/api/v1/webhooks", &[&bearer], &hook).json()["url"].as_str().unwrap().to_owned();
+    let url = post_to_api(machines, "/api/v1/webhooks", &[&bearer], &hook).json()["url"].as_str().unwrap().to_owned();
 
     let (before, after) = origin.push("index.html", b"second");
     origin.push("index.html", b"a later commit, which is not delivered");
     let body = payload("myorg/infra", &before, &after);
     let signed = format!("X-Hub-Signature-256: {}", signature(SECRET, &body));
     let headers = ["X-GitHub-Event: push", "X-GitHub-Delivery: 1", "Content-Type: application/json", &signed];
-    post(&url[url.find("/api/").unwrap()..], &headers, str::from_utf8(&body).unwrap());
+    post_to_api(machines, &url[url.find("/api/").unwrap()..], &headers, str::from_utf8(&body).unwrap());
     let mut listed = String::new();
     wait_until("the pushed commit", WAIT_TIMEOUT, || {
         let now = machines.orca(1, &["webhooks", "list"]).stdout;
@@ -184,18 +180,26 @@ fn check_push(machines: &Cluster) {
     machines.orca(1, &["history", "it/pushed"]).succeeded().prints(&[&after[..7]]);
 }
 
+fn post_to_api(machines: &Cluster, path: &str, headers: &[&str], body: &str) -> Ran {
+    let url = format!("http://127.0.0.1:6880{path}");
+    let mut curl = vec!["curl", "--silent", "--fail-with-body", "--data-raw", body, &url];
+    curl.extend(headers.iter().flat_map(|header| ["--header", header]));
+    machines.run(1, &curl).succeeded()
+}
+
 /// Writes these files to a directory, and deploys it.
 #[track_caller]
 fn deploy(machines: &Cluster, directory: &str, files: &[(&str, &str)]) -> Ran {
     let path = machines.shared().join(directory);
     fs::create_dir_all(&path).unwrap();
     files.iter().for_each(|(name, content)| fs::write(path.join(name), content).unwrap());
-    let ran = machines.orca(1, &["deploy", "-f", &format!("/srv/shared/{directory}")]);
-    eprintln!("{ran}");
-    ran
+    let output = machines.orca(1, &["deploy", "-f", &format!("/srv/shared/{directory}")]);
+    eprintln!("{output}");
+    output
 }
 
-fn get(machines: &Cluster, service: &str, path: &str) -> Result<String, String> {
-    let (node, host) = (machines.machine(1).address(), format!("{service}.test"));
-    http(node, 80, &host, &format!("GET {path}")).map_err(|error| error.to_string())
+fn get(machines: &Cluster, service: &str, path: &str) -> std::io::Result<String> {
+    let node = machines.machine(1).address();
+    let host = format!("{service}.test");
+    http(node, 80, &host, &format!("GET {path}"))
 }

@@ -62,7 +62,7 @@ chmod 755 /usr/local/bin/apt-get
 touch /root/offline
 "#;
 
-/// It has no Docker engine, and its `ssh` records its arguments.
+/// An operator's machine. It has no Docker engine, and its `ssh` records its arguments.
 pub struct Workstation {
     pub home: PathBuf,
 }
@@ -85,13 +85,15 @@ impl Workstation {
             wait_until("the SSH server", WAIT_TIMEOUT, || TcpStream::connect((machine.address(), 22)).is_ok());
             config.push_str(&format!("Host host{}\nHostName {}\n", machine.number(), machine.address()));
         }
+
         let home = machines.directory().join("workstation");
         fs::create_dir_all(home.join("shop")).unwrap();
         fs::write(home.join("config"), config).unwrap();
         fs::write(home.join("ssh"), SSH).unwrap();
         fs::set_permissions(home.join("ssh"), fs::Permissions::from_mode(0o755)).unwrap();
         let workstation = Workstation { home };
-        // Without a context. An Orca installed on this machine would take the place of one.
+
+        // There must be no context yet. An Orca that is installed on this machine would act as one.
         workstation.orca("nodes").exited(10);
         workstation
     }
@@ -114,9 +116,9 @@ impl Workstation {
         command.current_dir(self.project()).env_clear();
         command.env("HOME", &self.home).env("PATH", format!("{}:/usr/bin:/bin", self.home.display()));
         command.env("DOCKER_HOST", format!("unix://{}/docker.sock", self.home.display()));
-        let ran = Running::start(command, input.as_bytes()).end();
-        eprintln!("{ran}");
-        ran
+        let output = Running::start(command, input.as_bytes()).end();
+        eprintln!("{output}");
+        output
     }
 
     /// Asserts that no token is in the arguments of `ssh`, or in the logs of a machine with [`BARE_MACHINE`].

@@ -87,27 +87,30 @@ struct Scenario<'a> {
 
 /// Installs a cluster on two systemd machines, and checks all traffic between them.
 pub fn run(machines: &Cluster) {
-    let begun = Instant::now();
-    let log = |step: &str| eprintln!("{:>6.1?} {step}", begun.elapsed());
+    let start_time = Instant::now();
     let scenario = Scenario::install(machines);
-    log("deployed");
+    log_step(start_time, "deployed");
     scenario.check_default_tunnel();
-    log("the default tunnel");
+    log_step(start_time, "the default tunnel");
     scenario.select_vxlan();
     scenario.wait_for_all_ports(Path::Tunnel);
     scenario.check_large_transfers();
     scenario.wait_for_proxy(Path::Tunnel);
-    log("VXLAN");
+    log_step(start_time, "VXLAN");
     scenario.check_isolation();
-    log("isolation");
+    log_step(start_time, "isolation");
     scenario.check_restarts();
-    log("restarts");
+    log_step(start_time, "restarts");
     scenario.check_blocked_port();
-    log("a blocked port");
+    log_step(start_time, "a blocked port");
     scenario.check_replaced_replica();
-    log("a replaced replica");
+    log_step(start_time, "a replaced replica");
     scenario.check_lost_node();
-    log("a lost node");
+    log_step(start_time, "a lost node");
+}
+
+fn log_step(start_time: Instant, step: &str) {
+    eprintln!("{:>6.1?} {step}", start_time.elapsed());
 }
 
 impl<'a> Scenario<'a> {
@@ -117,28 +120,24 @@ impl<'a> Scenario<'a> {
             // Queries for unknown names fail immediately, and stay on the machine.
             machines.write(node, "/etc/resolv.conf", "nameserver 127.0.0.1\n");
         }
+
         machines.machine(1).found().unwrap();
         machines.machine(2).join(&machines.machine(1), "--agent").unwrap();
         wait_until("both nodes to be alive", WAIT_TIMEOUT, || {
             let listed = machines.orca(1, &["nodes", "--json"]).succeeded().json();
             listed["nodes"].as_array().unwrap().iter().filter(|node| node["condition"] == "alive").count() == 2
         });
+
         machines.write(1, "/root/apps/services/it/service.toml", format!("project = \"it\"\n{OWN_PROJECT}"));
         machines.write(1, "/root/apps/services/other/service.toml", OTHER_PROJECT);
         machines.orca(1, &["deploy", "-y", "-f", "/root/apps"]).succeeded();
 
-        let find = |project: &str, name: &'static str, node: u8| {
-            let container = machines.container(node, &format!("{project}/{name}"));
-            let address = machines.container_address(node, &container);
-            assert!(CONTAINER_CIDR.contains(&address), "{name} has the address {address}");
-            Replica { name, node, container, address }
-        };
-        let others = [find("other", "one", 1), find("other", "two", 2)];
+        let others = [find_replica(machines, "other", "one", 1), find_replica(machines, "other", "two", 2)];
         Scenario {
             machines,
-            web: find("it", "web", 1),
-            db: find("it", "db", 2),
-            worker: find("it", "worker", 2),
+            web: find_replica(machines, "it", "web", 1),
+            db: find_replica(machines, "it", "db", 2),
+            worker: find_replica(machines, "it", "worker", 2),
             others,
         }
     }
@@ -152,6 +151,7 @@ impl<'a> Scenario<'a> {
         self.machines.wait_for_paths(kind, reason);
         self.wait_for_all_ports(path);
         self.wait_for_proxy(path);
+
         for node in NODES {
             let devices = self.machines.run(node, &["ip", "link", "show", "type", "vxlan"]).succeeded();
             assert_eq!(devices.stdout.trim(), "");
@@ -168,19 +168,9 @@ impl<'a> Scenario<'a> {
     /// Names and aliases reach declared and undeclared ports in both directions.
     fn wait_for_all_ports(&self, path: Path) {
         let kinds: &[&str] = if path == Path::Tunnel { &["tcp", "udp", "large-udp"] } else { &["tcp", "udp"] };
-        let cases = |caller: &Replica, names: &[(&str, &Replica)]| {
-            let mut cases = Vec::new();
-            for (name, replica) in names {
-                let source = if path == Path::Tunnel { caller.address } else { gateway(replica.address) };
-                for (kind, port) in kinds.iter().flat_map(|kind| [(kind, 8080), (kind, 9000)]) {
-                    cases.push((format!("{kind}:{name}:{port}"), format!("{} {source}", replica.name)));
-                }
-            }
-            cases
-        };
         let remote = [("db", &self.db), ("store", &self.db), ("worker", &self.worker), ("queue", &self.worker)];
-        self.wait_for_results(&self.web, &cases(&self.web, &remote));
-        self.wait_for_results(&self.worker, &cases(&self.worker, &[("web", &self.web)]));
+        self.wait_for_results(&self.web, &reach_cases(path, kinds, &self.web, &remote));
+        self.wait_for_results(&self.worker, &reach_cases(path, kinds, &self.worker, &[("web", &self.web)]));
     }
 
     fn check_large_transfers(&self) {
@@ -203,7 +193,9 @@ impl<'a> Scenario<'a> {
 
     /// Another project reaches only the declared port of the `internal` service, from the same node and from the other.
     fn check_isolation(&self) {
-        let (db, web, worker) = (self.db.address, self.web.address, self.worker.address);
+        let db = self.db.address;
+        let web = self.web.address;
+        let worker = self.worker.address;
         let closed = [
             "db.it:9000".to_owned(),
             "web.it:8080".to_owned(),
@@ -216,14 +208,12 @@ impl<'a> Scenario<'a> {
             .iter()
             .flat_map(|host| ["tcp", "udp"].map(|kind| (format!("{kind}:{host}"), UNREACHABLE.to_owned())))
             .collect();
+
         // The same addresses are reachable within the project.
-        let direct = |replica: &Replica, port: u16| {
-            (format!("tcp:{}:{port}", replica.address), format!("{} {web}", replica.name))
-        };
-        self.wait_for_results(&self.web, &[direct(&self.db, 9000), direct(&self.worker, 8080)]);
+        self.wait_for_results(&self.web, &[direct_case(web, &self.db, 9000), direct_case(web, &self.worker, 8080)]);
         for caller in &self.others {
-            let open = |kind: &str| (format!("{kind}:db.it:8080"), format!("db {}", caller.address));
-            self.wait_for_results(caller, &["tcp", "udp", "large-udp"].map(open));
+            let open_case = |kind: &str| (format!("{kind}:db.it:8080"), format!("db {}", caller.address));
+            self.wait_for_results(caller, &["tcp", "udp", "large-udp"].map(open_case));
             assert_eq!(self.mismatches(caller, &closed), "", "from {}", caller.name);
         }
     }
@@ -232,23 +222,19 @@ impl<'a> Scenario<'a> {
     fn check_restarts(&self) {
         let mut held = [(&self.web, "db:8080"), (&self.db, "web:9000"), (&self.others[0], "db.it:8080")]
             .map(|(caller, host)| (self.connect(caller, host), caller.address.to_string()));
-        let mut check_held = |step: &str| {
-            for (connection, source) in &mut held {
-                assert_eq!(connection.ask("/peer"), *source, "{step}");
-            }
-        };
-        check_held("before the restarts");
+        assert_connections_open(&mut held, "before the restarts");
         for command in ["systemctl restart orca", "systemctl kill --signal=KILL orca"] {
             for node in NODES {
                 let step = format!("`{command}` on n{node}");
-                self.machines.interrupt_orca(node, command, || check_held(&step));
-                check_held(&format!("after {step}"));
+                self.machines.interrupt_orca(node, command, || assert_connections_open(&mut held, &step));
+                assert_connections_open(&mut held, &format!("after {step}"));
                 let new = [("tcp:db:8080".to_owned(), format!("db {}", self.web.address))];
                 assert_eq!(self.mismatches(&self.web, &new), "", "a new connection after {step}");
             }
         }
+
         self.machines.wait_for_paths("vxlan", "");
-        check_held("after the restarts");
+        assert_connections_open(&mut held, "after the restarts");
     }
 
     /// New connections use the mesh while the port is blocked, and an idle connection outlasts the fault.
@@ -315,6 +301,7 @@ impl<'a> Scenario<'a> {
         let targets = cases.iter().map(|(target, _)| target.as_str());
         let output = self.exec(caller, &["reach"].into_iter().chain(targets).collect::<Vec<_>>());
         assert_eq!(output.lines().count(), cases.len(), "{output}");
+
         let mut mismatches = String::new();
         for ((target, expected), result) in cases.iter().zip(output.lines()) {
             // An error follows the colon.
@@ -330,6 +317,36 @@ impl<'a> Scenario<'a> {
         let exec = ["docker", "exec", replica.container.as_str(), "/orca-test-app"];
         self.machines.run(replica.node, &[exec.as_slice(), arguments].concat()).succeeded().stdout
     }
+}
+
+fn assert_connections_open(held: &mut [(Dialog, String)], step: &str) {
+    for (connection, source) in held {
+        assert_eq!(connection.ask("/peer"), *source, "{step}");
+    }
+}
+
+/// A target that addresses a replica directly, with the response that a caller at `web` expects.
+fn direct_case(web: Ipv4Addr, replica: &Replica, port: u16) -> (String, String) {
+    (format!("tcp:{}:{port}", replica.address), format!("{} {web}", replica.name))
+}
+
+/// The targets that `caller` must reach, each with the expected response.
+fn reach_cases(path: Path, kinds: &[&str], caller: &Replica, names: &[(&str, &Replica)]) -> Vec<(String, String)> {
+    let mut cases = Vec::new();
+    for (name, replica) in names {
+        let source = if path == Path::Tunnel { caller.address } else { gateway(replica.address) };
+        for (kind, port) in kinds.iter().flat_map(|kind| [(kind, 8080), (kind, 9000)]) {
+            cases.push((format!("{kind}:{name}:{port}"), format!("{} {source}", replica.name)));
+        }
+    }
+    cases
+}
+
+fn find_replica(machines: &Cluster, project: &str, name: &'static str, node: u8) -> Replica {
+    let container = machines.container(node, &format!("{project}/{name}"));
+    let address = machines.container_address(node, &container);
+    assert!(CONTAINER_CIDR.contains(&address), "{name} has the address {address}");
+    Replica { name, node, container, address }
 }
 
 fn gateway(container: Ipv4Addr) -> Ipv4Addr {
