@@ -263,10 +263,10 @@ mod tests {
     use std::path::PathBuf;
 
     use orca_dataplane::{Limits, NoModules};
+    use orca_logs::Logs;
     use orca_model::id::{ClusterId, DesiredStateVersion, NodeId};
     use orca_model::resource::Memory;
     use orca_model::route::Tables;
-    use orca_wasm::module_log::Logs;
     use orca_wire::identity::SealingKey;
     use tokio::time::timeout;
 

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http::HeaderMap;
+use orca_logs::Logs;
 use orca_model::desired::{DesiredState, Workload};
 use orca_model::id::{DesiredStateVersion, ReplicaId, ServiceName};
 use orca_model::report::log_export::{
@@ -23,7 +24,6 @@ use orca_model::spec::observability::Collector as Protocol;
 use orca_model::time::Timestamp;
 use orca_outbound::Client;
 use orca_outbound::collector::{self, Collector, Delivery, Group, Label};
-use orca_wasm::module_log::Logs;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};

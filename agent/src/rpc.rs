@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use orca_logs::Logs;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::secret::Opaque;
-use orca_wasm::module_log;
-use orca_wasm::module_log::Logs;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::agent::{
@@ -73,7 +72,7 @@ impl RpcHandler {
     }
 
     async fn module_logs(&self, rpc: LogsRpc, mut stream: Stream) -> Result<(), StreamError> {
-        let query = module_log::Query {
+        let query = orca_logs::Query {
             since: rpc.since,
             tail: rpc.tail.map(|tail| usize::try_from(tail).unwrap_or(usize::MAX)),
         };
@@ -110,10 +109,10 @@ impl RpcHandler {
         }
     }
 
-    fn module_log_line(&self, replica: ReplicaId, line: module_log::Line) -> LogRead {
+    fn module_log_line(&self, replica: ReplicaId, line: orca_logs::Line) -> LogRead {
         let stream = match line.source {
-            module_log::Source::Stdout => LogStream::Stdout,
-            module_log::Source::Stderr | module_log::Source::Orca => LogStream::Stderr,
+            orca_logs::Source::Stdout => LogStream::Stdout,
+            orca_logs::Source::Stderr | orca_logs::Source::Orca => LogStream::Stderr,
         };
         LogRead::Line(LogLine { at: line.at, replica, node: self.node, stream, text: line.text })
     }
@@ -392,7 +391,7 @@ mod tests {
         for _ in 0..LINES / 400 {
             // Each writer prints as much as its per-second limit allows.
             let writer = rpc_handler.logs.writer(REPLICA);
-            (0..400).for_each(|_| writer.line(module_log::Source::Stdout, &"x".repeat(1_000)));
+            (0..400).for_each(|_| writer.line(orca_logs::Source::Stdout, &"x".repeat(1_000)));
         }
 
         agent_stream.sender.set_stall(Duration::from_millis(1));

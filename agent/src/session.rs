@@ -529,11 +529,11 @@ async fn notify_restart(server: Connection, notice: AgentRequest) {
 
 #[cfg(test)]
 mod tests {
+    use orca_logs::Logs;
     use orca_model::desired::DesiredStateDelta;
     use orca_model::id::{DesiredStateVersion, ServiceName};
     use orca_model::route::RouteKey;
     use orca_model::time::Timestamp;
-    use orca_wasm::module_log::Logs;
     use orca_wire::Listener;
 
     use super::*;

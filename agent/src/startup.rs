@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use orca_cluster::reconciler::Reconciler;
 use orca_dataplane::DataPlane;
+use orca_logs::Logs;
 use orca_model::desired::DesiredState;
 use orca_model::report::replica::{Engine, Observed};
 use orca_model::report::traffic::HandoverCounters;
 use orca_model::resource::Memory;
-use orca_wasm::module_log::Logs;
 use orca_wire::cause::chain;
 use orca_wire::endpoint::LocalError;
 use orca_wire::identity::{Identity, Peer, SealError, SealingKey};

@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use orca_dataplane::{Body, CallResult, Config, DataPlane, Modules, Services, WhenBusy};
+use orca_logs::Logs;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::resource::Memory;
 use orca_model::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
 use orca_model::spec::ModuleLimits;
-use orca_wasm::module_log::Logs;
 use orca_wasm::{Compiler, Engine, Module, ReplicaConfig, Replicas, runtime};
 
 const COLD_STARTS: usize = 50;

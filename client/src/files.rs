@@ -17,7 +17,7 @@ use orca_config::toml;
 use orca_config::toml::{FileReadError, Problem, SourceFile};
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::{Project, Settings, Source};
-use orca_wasm::not_a_component;
+use orca_source::component::not_a_component;
 
 use crate::exit::{Exit, Failure};
 

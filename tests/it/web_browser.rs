@@ -1,4 +1,4 @@
-//! The pages of `orca web` in Chromium. This file prepares the clusters, and `orca/web/test/browser.js` uses the pages.
+//! The pages of `orca web` in Chromium. This file prepares the clusters, and `client/web/test/browser.js` uses the pages.
 //! `cargo xtask long web` runs it.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
@@ -75,7 +75,7 @@ fn browse(node: &Node, token: &str, scenario: &str) {
     command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string()).args(["web", "--json"]);
     let dashboard = Running::start(command, b"");
     let (link, _) = wait_for("the link", WAIT_TIMEOUT, || serde_json::from_str::<Value>(&dashboard.stdout()).ok());
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../orca/web/test/browser.js");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/web/test/browser.js");
     let mut browser = Command::new("node");
     browser.arg(script).args([scenario, link["url"].as_str().unwrap()]).arg(screenshots);
     assert!(browser.status().unwrap().success(), "the scenario `{scenario}` failed");

@@ -34,7 +34,7 @@ const CHECKS: [(&str, &str, &[&str]); 3] = [
 ];
 
 /// The npm project with the pages of `orca web`.
-const WEB: &str = "orca/web";
+const WEB: &str = "client/web";
 /// The npm project with the libraries that the scripts in `tests/lifecycle` import.
 const NODE_LIBRARIES: &str = "tests/source/node";
 

@@ -4,11 +4,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use orca_logs::{Logs, Query};
 use orca_model::id::ReplicaId;
 use orca_model::report::log_export::{BATCH_BYTES, ExportPosition, Line, LogStream};
 use orca_model::time::Timestamp;
-use orca_wasm::module_log;
-use orca_wasm::module_log::{Logs, Query};
 use orca_wire::cause::chain;
 use tokio::time::sleep;
 use tracing::debug;
@@ -154,10 +153,10 @@ impl Follower {
     }
 }
 
-fn log_stream(source: module_log::Source) -> LogStream {
+fn log_stream(source: orca_logs::Source) -> LogStream {
     match source {
-        module_log::Source::Stdout => LogStream::Stdout,
-        module_log::Source::Stderr | module_log::Source::Orca => LogStream::Stderr,
+        orca_logs::Source::Stdout => LogStream::Stdout,
+        orca_logs::Source::Stderr | orca_logs::Source::Orca => LogStream::Stderr,
     }
 }
 

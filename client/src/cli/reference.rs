@@ -10,7 +10,7 @@ use crate::exit::Exit;
 
 const INTRODUCTION: &str = "# CLI reference
 
-This page is generated from `orca --help`. To update it, run `UPDATE_EXPECT=1 cargo test -p orca cli::reference`.
+This page is generated from `orca --help`. To update it, run `UPDATE_EXPECT=1 cargo test -p orca-client cli::reference`.
 
 ";
 

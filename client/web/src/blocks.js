@@ -1,4 +1,4 @@
-// Renders the sections that the server sends. The types mirror orca/src/commands/web/pages.rs.
+// Renders the sections that the server sends. The types mirror client/src/commands/web/pages.rs.
 
 import { element, plain, styled } from "./dom.js";
 

@@ -1,6 +1,7 @@
 //! Reads source code into the manifest of a build context. The CLI uses it for a local directory, and a server for a Git
 //! checkout. All functions block, and none needs Docker.
 
+pub mod component;
 mod context;
 mod copied;
 mod detect;

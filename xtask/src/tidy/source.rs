@@ -11,7 +11,7 @@ use super::Finding;
 /// Test code that may sleep: the test application simulates delays, the load generator paces its requests, the
 /// quorum search is tested on a paused clock, and the rest poll until a condition holds or a deadline passes.
 const MAY_SLEEP: [&str; 8] = [
-    "orca/src/session/quorum.rs",
+    "client/src/session/quorum.rs",
     "tests/app/src/",
     "tests/bed/src/",
     "tests/src/pebble.rs",

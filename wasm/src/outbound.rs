@@ -39,7 +39,7 @@ use tokio_rustls::TlsConnector;
 use wasmtime_wasi_http::p2::bindings::http::types::ErrorCode;
 use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
 
-use crate::module_log::{Source, Writer};
+use orca_logs::{Source, Writer};
 
 /// Maximum concurrent requests of one replica. Further requests wait until one finishes or their module times out.
 const CONNECTIONS_MAX: usize = 256;

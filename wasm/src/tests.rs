@@ -27,14 +27,14 @@ use zeroize::Zeroizing;
 use super::config::TICK;
 use super::replica::ADMISSION_WAIT_MAX;
 use super::*;
-use crate::module_log::{Line, Logs, Query, Source};
+use orca_logs::{Line, Logs, Query, Source};
 
 const REPLICA: ReplicaId = ReplicaId(7);
 /// Timeout for events that should occur immediately.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn read_fixture(path: &str) -> Bytes {
-    fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path))
+    fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path))
         .expect("a component of this repository")
         .into()
 }

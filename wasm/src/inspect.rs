@@ -1,8 +1,9 @@
 //! Explains why a file is rejected as a module. wasmtime's validation decides whether a module runs; this module
 //! inspects a rejected file to report its format or the features that it needs.
 
+use orca_source::component::{COMPONENT_HEADER, MODULE_HEADER, not_a_component};
 use serde::{Deserialize, Serialize};
-use wasmparser::{Parser, Payload, Validator, WasmFeatures};
+use wasmparser::{Validator, WasmFeatures};
 
 /// The WebAssembly features that modules may use: all that the WASI 0.2 toolchains emit. Wasmtime's other features are
 /// disabled, because no toolchain needs them and each adds risk.
@@ -10,10 +11,6 @@ const SUPPORTED_FEATURES: WasmFeatures = WasmFeatures::WASM2
     .union(WasmFeatures::EXTENDED_CONST)
     .union(WasmFeatures::COMPONENT_MODEL)
     .difference(WasmFeatures::GC_TYPES);
-
-/// The first bytes of a core module and of a component.
-const MODULE_HEADER: &[u8] = b"\0asm\x01\0\0\0";
-const COMPONENT_HEADER: &[u8] = b"\0asm\x0d\0\x01\0";
 
 /// The disabled features with their common names.
 const DISABLED_FEATURES: [(WasmFeatures, &str); 18] = [
@@ -83,90 +80,6 @@ pub(super) fn check_format(bytes: &[u8]) -> Option<InvalidModule> {
         file_format: file_format.to_owned(),
         fix: fix.to_owned(),
     })
-}
-
-/// The format of a file that is not a component, and a suggested fix. Detected from the first bytes and, for a core
-/// module, from its imports.
-pub fn not_a_component(bytes: &[u8]) -> Option<(&'static str, &'static str)> {
-    const BUILD_HINT: &str =
-        "build it as a component: `cargo build --target wasm32-wasip2`, or `wasm-tools component new`";
-
-    let text = bytes.trim_ascii_start();
-
-    Some(match bytes {
-        _ if bytes.starts_with(COMPONENT_HEADER) => return None,
-        _ if bytes.starts_with(MODULE_HEADER) => return Some(describe_core_module(bytes)),
-        _ if bytes.starts_with(b"\0asm") => ("a component in a non-standard format", BUILD_HINT),
-        [] => ("an empty file", "build or download it again"),
-        _ if bytes.starts_with(b"\x7fELF") => ("a Linux executable, not WebAssembly", BUILD_HINT),
-        _ if bytes.starts_with(b"\x1f\x8b") || bytes.starts_with(b"PK") => {
-            ("an archive, not WebAssembly", "unpack it, and specify the .wasm file that it contains")
-        }
-        _ if bytes.starts_with(b"\x28\xb5\x2f\xfd") || bytes.starts_with(b"\xfd7zXZ") || bytes.starts_with(b"BZh") => {
-            ("compressed, not WebAssembly", "unpack it first")
-        }
-        _ if text.starts_with(b"(component") || text.starts_with(b"(module") => (
-            "in the WebAssembly text format, not binary",
-            "convert it to binary: `wasm-tools parse in.wat -o out.wasm`",
-        ),
-        _ if starts_with_ignore_case(text, "<!doctype html")
-            || starts_with_ignore_case(text, "<html")
-            || starts_with_ignore_case(text, "<?xml")
-            || starts_with_ignore_case(text, "<head") =>
-        {
-            (
-                "a web page, not WebAssembly",
-                "the download failed and saved an error page: download it again, with `curl --fail`",
-            )
-        }
-        _ if text.starts_with(b"{") || text.starts_with(b"[") => {
-            ("JSON, not WebAssembly", "if it was downloaded, the download saved an error: use `curl --fail`")
-        }
-        _ if text.starts_with(b"version https://git-lfs") => {
-            ("a Git LFS pointer, not the file itself", "fetch the file: `git lfs pull`")
-        }
-        _ if std::str::from_utf8(&bytes[..bytes.len().min(512)]).map_or_else(|e| e.valid_up_to() > 64, |_| true) => {
-            ("text, not WebAssembly", "specify the .wasm file that your build produces")
-        }
-        _ => ("not WebAssembly", "specify the .wasm file that your build produces"),
-    })
-}
-
-fn starts_with_ignore_case(text: &[u8], prefix: &str) -> bool {
-    text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
-}
-
-/// Detects the target of a core module from its imports.
-fn describe_core_module(bytes: &[u8]) -> (&'static str, &'static str) {
-    let mut import_modules = Vec::new();
-    for payload in Parser::new(0).parse_all(bytes) {
-        match payload {
-            Ok(Payload::ImportSection(imports)) => {
-                import_modules
-                    .extend(imports.into_imports().filter_map(Result::ok).map(|import| import.module.to_owned()));
-            }
-            Ok(_) => {}
-            Err(_) => break,
-        }
-    }
-
-    let imports_from = |prefix: &str| import_modules.iter().any(|module| module.starts_with(prefix));
-    if imports_from("wasi_snapshot_preview1") || imports_from("wasi_unstable") {
-        (
-            "a core module for WASI 0.1 (preview 1), not a component",
-            "build it for WASI 0.2 (`cargo build --target wasm32-wasip2`), or convert it to a component: `wasm-tools \
-             component new --adapt wasi_snapshot_preview1.reactor.wasm`",
-        )
-    } else if imports_from("__wbindgen") || imports_from("wbg") {
-        ("a core module for browsers (wasm-bindgen), not a component", "build it for servers: `--target wasm32-wasip2`")
-    } else if imports_from("gojs") || import_modules.iter().any(|module| module == "go") {
-        ("a core module for browsers (Go), not a component", "build it with TinyGo: `tinygo build -target=wasip2`")
-    } else {
-        (
-            "a core module, not a component",
-            "build it as a component: `cargo build --target wasm32-wasip2`, or `wasm-tools component new`",
-        )
-    }
 }
 
 /// Explains why a component does not compile; `problem` is the compiler's message.
@@ -296,7 +209,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_file_truncated_at_any_length_is_reported_as_truncated() {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/hello/hello.wasm");
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/hello/hello.wasm");
         let module = std::fs::read(path).expect("the example");
         for length in (1..module.len()).step_by(module.len() / 60) {
             let invalid =

@@ -24,7 +24,7 @@ use super::config::{CORE_INSTANCES_MAX, TABLE_ENTRIES_MAX};
 use super::failure::DeadlineExceeded;
 use super::fast_path::FastPathCredit;
 use super::outbound::{Outbound, Policy};
-use crate::module_log::{LINE_BYTES_MAX, Source, Writer};
+use orca_logs::{LINE_BYTES_MAX, Source, Writer};
 
 /// The memory that an instance uses besides its linear memory: its stack, tables and host state.
 pub(super) const OVERHEAD_BYTES: u64 = 256 << 10;

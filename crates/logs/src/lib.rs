@@ -1,4 +1,5 @@
-//! Stores the output of modules. Docker stores the output of containers, but modules run in this process.
+//! A node's log store: the output of running Wasm modules, and the last lines of removed replicas of either kind. Docker
+//! stores the output of the containers that still exist.
 //!
 //! Each replica has one append-only text file with one record per line: `1771942113021 out text`. Writes are
 //! unbuffered, so a crash of this process loses no output, and reads always use the file. A full file is renamed to the
@@ -184,8 +185,8 @@ impl Writer {
     }
 
     /// Extends the current rate limit window by a day, so that all lines of a test count against one second.
-    #[cfg(test)]
-    pub(crate) fn freeze_rate_window(&self) {
+    #[doc(hidden)]
+    pub fn freeze_rate_window(&self) {
         lock(&self.0.state).rate_limit.window_start = Some(Instant::now() + Duration::from_secs(24 * 60 * 60));
     }
 }

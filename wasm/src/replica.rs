@@ -33,7 +33,7 @@ use super::fast_path::FastPathCredit;
 use super::guest::{Deadline, Guest, InstanceConfig, OVERHEAD_BYTES};
 use super::outbound::Policy;
 use super::spare::{SpareInstance, SpareSlot};
-use crate::module_log::{Source, Writer};
+use orca_logs::{Source, Writer};
 
 /// How long a request waits for an instance and for memory before it is rejected. The proxy holds requests for a
 /// restarting service equally long. This is enough for a burst to pass or a busy machine to catch up.
