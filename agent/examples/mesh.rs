@@ -10,9 +10,9 @@ use std::time::{Duration, SystemTime};
 use orca_agent::{Mesh, MeshConfig};
 use orca_dataplane::{Config, DataPlane, Limits, NoModules};
 use orca_model::id::{ClusterId, Label, NodeId, ReplicaId, Revision, ServiceName};
-use orca_model::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
+use orca_model::route::{Backend, BackendLocation, NoBackendReason, RouteKey, Tables, Upstream};
 use orca_model::time::Timestamp;
-use orca_wire::identity::{Authority, KeyRequest, SealingKey};
+use orca_wire::identity::{CertificateAuthority, KeyRequest, SealingKey};
 use tokio::sync::watch;
 
 const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
@@ -24,7 +24,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
 
     let now = Timestamp(u64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_millis())?);
-    let authority = Authority::create(ClusterId(1), now);
+    let authority = CertificateAuthority::create(ClusterId(1), now);
 
     let mut nodes = Vec::new();
     for (node, listen) in NODES.into_iter().zip([first, second]) {
@@ -34,8 +34,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
         let mesh = Arc::new(Mesh::default());
         let limits = Limits { connections_per_source_max: u32::MAX, ..Limits::default() };
-        let neighbours = Some(mesh.clone() as Arc<_>);
-        let config = Config { http: vec![listen], workers: 1, limits, neighbours, ..Config::default() };
+        let mesh_peers = Some(mesh.clone() as Arc<_>);
+        let config = Config { http: vec![listen], workers: 1, limits, neighbours: mesh_peers, ..Config::default() };
         let plane = DataPlane::start(config, Arc::new(NoModules))?;
 
         let (_, identity) = watch::channel(identity);
@@ -54,9 +54,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     runtime.block_on(async {
         for (node, _, mesh, plane) in &nodes {
             let peers = nodes.iter().filter(|(other, ..)| other != node);
-            let neighbours = peers.map(|(other, address, ..)| (*other, *address)).collect();
-            let reach = if *node == NODES[1] { Reach::Here(server) } else { Reach::Via(NODES[1]) };
-            let tables = Tables { neighbours, ..route_tables(reach)? };
+            let mesh_peers = peers.map(|(other, address, ..)| (*other, *address)).collect();
+            let reach =
+                if *node == NODES[1] { BackendLocation::Local(server) } else { BackendLocation::Remote(NODES[1]) };
+            let tables = Tables { mesh_peers, ..route_tables(reach)? };
             mesh.apply(&tables);
             plane.apply(Arc::new(tables)).await;
         }
@@ -65,7 +66,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     })
 }
 
-fn route_tables(reach: Reach) -> Result<Tables, Box<dyn std::error::Error>> {
+fn route_tables(reach: BackendLocation) -> Result<Tables, Box<dyn std::error::Error>> {
     let name = ServiceName::new(Label::new("example")?, Label::new("server")?);
     let replica = ReplicaId(1);
     let revision = Revision(1);
@@ -73,7 +74,7 @@ fn route_tables(reach: Reach) -> Result<Tables, Box<dyn std::error::Error>> {
     let upstream = Upstream {
         endpoint: Default::default(),
         backends: vec![Backend { replica, revision, reach, routed: None, weight: 1, protocol }],
-        absence: Absence::Starting,
+        absence: NoBackendReason::Starting,
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
         measured: false,

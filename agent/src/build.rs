@@ -66,14 +66,14 @@ impl Builds {
 
     pub async fn serve(&self, docker: &Docker, rpc: BuildRpc, mut stream: Stream) -> Result<(), StreamError> {
         let is_check = match rpc {
-            BuildRpc::Cleanup(cleanup) => return stream.answer(&self.clean_up(docker, cleanup).await).await,
+            BuildRpc::Cleanup(cleanup) => return stream.respond(&self.clean_up(docker, cleanup).await).await,
             BuildRpc::Check => true,
             BuildRpc::Run => false,
         };
 
         let cli = match DockerCli::find().await {
             Ok(cli) => cli,
-            Err(reason) => return stream.answer(&NodeMessage::Failed { reason }).await,
+            Err(reason) => return stream.respond(&NodeMessage::Failed { reason }).await,
         };
 
         stream.send(&NodeMessage::Ready).await?;
@@ -86,7 +86,7 @@ impl Builds {
             result = Box::pin(self.build(docker, &cli, &mut stream)) => result,
             () = closed => return Err(StreamError::Cancelled),
         };
-        stream.answer(&result.map_or_else(|reason| NodeMessage::Failed { reason }, |()| NodeMessage::Done)).await
+        stream.respond(&result.map_or_else(|reason| NodeMessage::Failed { reason }, |()| NodeMessage::Done)).await
     }
 
     async fn build(&self, docker: &Docker, cli: &DockerCli, stream: &mut Stream) -> Result<(), String> {

@@ -171,7 +171,7 @@ impl Driver {
 
     /// Deletes unused module files if the set of desired modules has changed since the last call.
     fn sweep_modules(&self, previous_digests: &mut BTreeSet<String>) {
-        let digests = module_files::named(self.state_machine.desired());
+        let digests = module_files::desired_digests(self.state_machine.desired());
         if digests != *previous_digests {
             previous_digests.clone_from(&digests);
             self.executor.sweep_modules(digests);
@@ -227,12 +227,12 @@ impl Driver {
             peers,
             version: self.version.clone(),
             labels: self.labels.clone(),
-            fault: checkpoint_error.map(str::to_owned),
-            unwritten: self.executor.write_errors(),
+            error_message: checkpoint_error.map(str::to_owned),
+            write_errors: self.executor.write_errors(),
             module_memory: self.executor.module_memory(),
             names: self.executor.discovery().resolution_error(),
             connects: self.executor.discovery().connection_description(),
-            nearsighted: self.executor.discovery().local_dns_replicas(),
+            local_dns_replicas: self.executor.discovery().local_dns_replicas(),
             closed_ports,
             exposes,
             hooks,
@@ -314,7 +314,7 @@ mod tests {
                 directory.join("compiled"),
                 tokio::runtime::Handle::current(),
                 Memory(1 << 30),
-                orca_wasm::Compiler::Here,
+                orca_wasm::Compiler::InProcess,
             )
             .unwrap(),
             replicas: Arc::default(),

@@ -134,7 +134,10 @@ impl Executor {
     pub fn write_errors(&self) -> Vec<String> {
         let ExecutorConfig { dataplane, logs, wasm, .. } = &self.config;
         let module_error = self.module_save_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        [dataplane.access_log_fault(), logs.fault(), wasm.cache_fault(), module_error].into_iter().flatten().collect()
+        [dataplane.access_log_fault(), logs.write_error(), wasm.cache_error(), module_error]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     pub fn exposed_ports(&self) -> &ExposedPorts {
@@ -241,7 +244,7 @@ impl Executor {
             },
             Task::Create { replica, desired, image, secrets } => match &desired.workload {
                 Workload::Container(_) => {
-                    let claimed = match desired.duty {
+                    let claimed = match desired.availability {
                         DesiredPhase::Once => self.config.run_once.claim(&self.config.docker, replica).await,
                         DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => {
                             Ok(false)
@@ -355,7 +358,7 @@ impl Executor {
         let open = |name: &SecretName| self.open_stored_or_current(&stored, secrets, name);
 
         let resolved = match &spec.check {
-            Check::OfImage => return self.config.docker.own_check(replica).await,
+            Check::ImageHealthcheck => return self.config.docker.own_check(replica).await,
             Check::Tcp => {
                 Ok(ContainerProbe::Network(match desired.startup_request.clone().zip(startup_response_wait) {
                     Some((request, wait)) => ProbeRequest::Startup { request, wait },
@@ -557,7 +560,7 @@ impl Executor {
         let saving = tokio::task::spawn_blocking(move || {
             let found = orca_wasm::module_digest(&received);
             if found != expected {
-                return Err(LoadError::Digest { wanted: expected, found });
+                return Err(LoadError::Digest { expected, found });
             }
             let saved = orca_wire::identity::file::replace(&path, &received);
             let save_error = saved.err().map(|error| format!("the module {}: {}", path.display(), chain(&error)));
@@ -712,20 +715,20 @@ impl Executor {
 
     async fn run_scheduled(&self, replica: ReplicaId, cron: &str, due: Timestamp, until: Timestamp) -> ActionResult {
         let Some(module) = self.config.replicas.get(replica) else {
-            return ActionResult::Ran(RunState::NotBegun { reason: "it is not running".to_owned() });
+            return ActionResult::Ran(RunState::NotStarted { reason: "it is not running".to_owned() });
         };
 
         info!(%replica, cron, due = due.to_minute(), "starting a scheduled run");
         ActionResult::Ran(match module.run(until.since(steady())).await {
             Ok(()) => RunState::Done,
-            Err(error) if error.precedes_run() => RunState::NotBegun { reason: chain(&error) },
+            Err(error) if error.is_rejected_before_start() => RunState::NotStarted { reason: chain(&error) },
             Err(error) => RunState::Failed { reason: chain(&error) },
         })
     }
 }
 
 fn invalid_module_cause(error: &LoadError) -> Cause {
-    Cause::ModuleInvalid { reason: chain(error), passing: error.is_passing() }
+    Cause::ModuleInvalid { reason: chain(error), is_transient: error.is_transient() }
 }
 
 /// The result of an action that panicked, so that one replica fails instead of the node. Tables count as not applied,
@@ -781,7 +784,7 @@ mod tests {
                 async move {
                     assert!(matches!(request, AgentRequest::Module { .. }), "{request:?}");
                     counter.fetch_add(1, Ordering::Relaxed);
-                    stream.send(&Blob::Here { size: module_bytes.len() as u64 }).await.unwrap();
+                    stream.send(&Blob::Found { size: module_bytes.len() as u64 }).await.unwrap();
                     stream.send_bytes(&module_bytes).await.unwrap();
                     stream.finish().await.unwrap();
                 }
@@ -805,7 +808,7 @@ mod tests {
                 root.join("compiled"),
                 tokio::runtime::Handle::current(),
                 Memory(1 << 30),
-                orca_wasm::Compiler::Here,
+                orca_wasm::Compiler::InProcess,
             )
             .unwrap(),
             replicas: Arc::default(),
@@ -870,7 +873,7 @@ mod tests {
         let digest = orca_wasm::module_digest(&task_module());
 
         let failed = fixture.fetch(1, &digest).await;
-        let ActionResult::Failed(Cause::ModuleInvalid { reason, passing: false }) = failed else {
+        let ActionResult::Failed(Cause::ModuleInvalid { reason, is_transient: false }) = failed else {
             panic!("{failed:?}")
         };
         assert!(reason.contains("does not match the deployed version"), "{reason}");

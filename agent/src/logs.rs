@@ -148,8 +148,8 @@ impl LogExporter {
                 to: queue.address.clone(),
                 acknowledged: counts.acknowledged,
                 lost: counts.lost,
-                held: counts.held,
-                fault: state.error.clone(),
+                queued: counts.queued,
+                error_message: state.error.clone(),
             }
         });
         statuses.collect()
@@ -300,7 +300,7 @@ impl LogExporter {
             let mut state = lock(&queue.state);
             state.outbox.retain_settled(|replica| followed.contains_key(&replica));
             collectors.insert(queue.key(), state.outbox.settled().clone());
-            losses.extend(state.outbox.untold().map(|loss| (queue.key(), loss)));
+            losses.extend(state.outbox.unreported_loss().map(|loss| (queue.key(), loss)));
         }
 
         Progress { since, services: followed.clone(), collectors, losses }
@@ -367,22 +367,22 @@ impl Queue {
 
             let delivery = match headers {
                 Ok(headers) => self.push(&export_batch, &node, headers, &client).await,
-                Err(reason) => Delivery::Later { after: None, why: reason },
+                Err(reason) => Delivery::Retryable { after: None, reason },
             };
             let (result, error) = match delivery {
-                Delivery::Accepted { rejected, why: reason } => {
+                Delivery::Accepted { rejected, reason } => {
                     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
                     (
                         ExportResult::Accepted { rejected },
                         (rejected > 0).then(|| format!("the collector rejected some lines: {reason}")),
                     )
                 }
-                Delivery::Refused { why: reason } => (ExportResult::Refused, Some(reason)),
-                Delivery::Later { after, why: reason } => (ExportResult::Later { after }, Some(reason)),
+                Delivery::Refused { reason } => (ExportResult::Refused, Some(reason)),
+                Delivery::Retryable { after, reason } => (ExportResult::Later { after }, Some(reason)),
             };
 
             let mut state = lock(&self.state);
-            state.outbox.handle_answer(result, steady());
+            state.outbox.handle_result(result, steady());
             match (&state.error, &error) {
                 (None, Some(reason)) => warn!(to = self.address, why = reason, "cannot export logs"),
                 (Some(_), None) => info!(to = self.address, "log export has resumed"),
@@ -399,7 +399,7 @@ impl Queue {
         };
         let collector = match Collector::new(protocol, &self.address, headers, client.clone()) {
             Ok(collector) => collector,
-            Err(error) => return Delivery::Later { after: None, why: error.to_string() },
+            Err(error) => return Delivery::Retryable { after: None, reason: error.to_string() },
         };
 
         let mut groups: BTreeMap<(ReplicaId, LogStream), Group<'_>> = BTreeMap::new();

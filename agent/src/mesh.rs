@@ -20,11 +20,11 @@ use orca_dataplane::drain::Stage;
 use orca_dataplane::mesh::{Channel, Connecting, Duplex, Lease, MeshConnector, RESTARTING};
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::report::peers::PeerLink;
-use orca_model::route::{Reach, Tables};
+use orca_model::route::{BackendLocation, Tables};
 use orca_wire::cause::chain;
 use orca_wire::endpoint::{Caller, LocalError};
 use orca_wire::identity::{Identity, Peer, ResetKey};
-use orca_wire::message::mesh::{Carries, Connect, Connected, Notice};
+use orca_wire::message::mesh::{Connect, Connected, Notice, TunnelMode};
 use orca_wire::{Connection, Endpoint, Listener, Path, Rejection, Stream};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -155,32 +155,32 @@ impl Mesh {
         let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
         let serving: BTreeSet<NodeId> = backends
             .filter_map(|backend| match backend.reach {
-                Reach::Via(node) => Some(node),
-                Reach::Here(_) | Reach::Module => None,
+                BackendLocation::Remote(node) => Some(node),
+                BackendLocation::Local(_) | BackendLocation::Module => None,
             })
             .collect();
 
         let mut peers = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner);
         peers.retain(|node, peer| {
-            let is_member = tables.neighbours.contains_key(node);
+            let is_member = tables.mesh_peers.contains_key(node);
             if !is_member {
                 peer.disconnect();
             }
             is_member
         });
 
-        let members = tables.neighbours.keys().copied().collect();
+        let members = tables.mesh_peers.keys().copied().collect();
         self.shared.members.send_if_modified(|current| {
             let has_changed = *current != members;
             *current = members;
             has_changed
         });
 
-        for (&node, &address) in &tables.neighbours {
+        for (&node, &address) in &tables.mesh_peers {
             let peer = peers.entry(node).or_insert_with(|| Arc::new(MeshPeer::new(node, address)));
             peer.update(address, serving.contains(&node));
         }
-        self.probes.set_targets(&tables.neighbours);
+        self.probes.set_targets(&tables.mesh_peers);
     }
 
     /// The probe result of each peer. The receiver is notified when one changes.
@@ -240,11 +240,11 @@ impl Mesh {
 
 impl MeshConnector for Mesh {
     fn connect(&self, node: NodeId, replica: ReplicaId, channel: Channel, port: Option<u16>) -> Connecting<'_> {
-        let carries = match channel {
-            Channel::Stream => Carries::Stream,
-            Channel::Datagrams => Carries::Datagrams,
+        let mode = match channel {
+            Channel::Stream => TunnelMode::Stream,
+            Channel::Datagrams => TunnelMode::Datagrams,
         };
-        Box::pin(self.shared.connect(node, Connect { replica, carries, port }))
+        Box::pin(self.shared.connect(node, Connect { replica, mode, port }))
     }
 
     fn lease(&self, node: NodeId) -> Option<Lease> {
@@ -294,12 +294,12 @@ impl Shared {
             exchange.await.map_err(|error: orca_wire::stream::StreamError| unreachable(&chain(&error)))?;
 
         match response {
-            Some(Connected::Here) => Ok(Box::new(stream.into_pipe())),
-            Some(Connected::Gone) => {
+            Some(Connected::Established) => Ok(Box::new(stream.into_pipe())),
+            Some(Connected::NotFound) => {
                 let error = format!("replica {replica} was not found on the peer node");
                 Err(io::Error::new(io::ErrorKind::NotFound, error))
             }
-            Some(Connected::Refused { why: reason }) => {
+            Some(Connected::Refused { reason }) => {
                 let error = format!("replica {replica} on a peer node refused the connection: {reason}");
                 Err(io::Error::new(io::ErrorKind::ConnectionRefused, error))
             }
@@ -401,12 +401,12 @@ async fn serve_connection(connection: Connection, services: Services, shared: We
         async move {
             let Some(active) = active else {
                 // It fails only if the peer has stopped waiting for its probe.
-                let _ = stream.answer(&Connected::Gone).await;
+                let _ = stream.respond(&Connected::NotFound).await;
                 return;
             };
             if is_refusing {
                 // Without a response, the other node also knows that nothing was sent.
-                let _ = stream.answer(&Connected::Refused { why: RESTARTING_REASON.to_owned() }).await;
+                let _ = stream.respond(&Connected::Refused { reason: RESTARTING_REASON.to_owned() }).await;
             } else {
                 inbound::serve_stream(services, connect, stream, active).await;
             }

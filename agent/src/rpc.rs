@@ -47,7 +47,7 @@ impl RpcHandler {
     pub async fn run(self, rpc: AgentRpc, mut stream: Stream) {
         // The client may stop reading while it waits for a pager or for another replica's slower log, so the stream has
         // no stall timeout. The client closes it when it is done.
-        stream.may_rest();
+        stream.allow_long_pauses();
         let result = match rpc {
             AgentRpc::Logs(rpc) if rpc.module => self.module_logs(rpc, stream).await,
             AgentRpc::Logs(rpc) => self.container_logs(rpc, stream).await,
@@ -60,7 +60,7 @@ impl RpcHandler {
             AgentRpc::Attach { replica, resume_at } => {
                 self.attachments.serve(self.docker, replica, self.node, resume_at, stream).await
             }
-            AgentRpc::TurnDataPlane { on } => self.switch_dataplane(on, stream).await,
+            AgentRpc::SetDataPlane { on } => self.switch_dataplane(on, stream).await,
             AgentRpc::Transfer(rpc) => transfer::run(&self.docker, *rpc, stream).await,
             AgentRpc::Backup(rpc) => backup::run(&self.docker, *rpc, stream).await,
             AgentRpc::Update(rpc) => Box::pin(crate::update::serve(rpc, stream)).await,
@@ -81,7 +81,7 @@ impl RpcHandler {
         if !rpc.follow {
             let lines = match self.logs.read(rpc.replica, query) {
                 Ok(lines) => lines,
-                Err(error) => return stream.answer(&log_failure(&error)).await,
+                Err(error) => return stream.respond(&log_failure(&error)).await,
             };
             for line in lines {
                 stream.send(&self.module_log_line(rpc.replica, line)).await?;
@@ -91,7 +91,7 @@ impl RpcHandler {
 
         let lines = match self.logs.follow(rpc.replica, query) {
             Ok(lines) => lines,
-            Err(error) => return stream.answer(&log_failure(&error)).await,
+            Err(error) => return stream.respond(&log_failure(&error)).await,
         };
 
         let mut lines = std::pin::pin!(lines);
@@ -102,7 +102,7 @@ impl RpcHandler {
                 () = &mut closed => return Ok(()),
                 read = lines.next() => match read {
                     Some(Ok(line)) => stream.send(&self.module_log_line(rpc.replica, line)).await?,
-                    Some(Err(error)) => return stream.answer(&log_failure(&error)).await,
+                    Some(Err(error)) => return stream.respond(&log_failure(&error)).await,
                     None => return stream.finish().await,
                 },
             }
@@ -156,28 +156,28 @@ impl RpcHandler {
 
     async fn past_logs(&self, service: ServiceName, stream: Stream) -> Result<(), StreamError> {
         let logs = self.logs.clone();
-        let response = match tokio::task::spawn_blocking(move || logs.past(&service)).await {
-            Ok(Ok(replicas)) => PastLogs::Here(replicas),
+        let response = match tokio::task::spawn_blocking(move || logs.retained_replicas(&service)).await {
+            Ok(Ok(replicas)) => PastLogs::Found(replicas),
             Ok(Err(error)) => PastLogs::Failed { failed: error.to_string() },
             Err(error) => PastLogs::Failed { failed: error.to_string() },
         };
-        stream.answer(&response).await
+        stream.respond(&response).await
     }
 
     async fn images(&self, names: &BTreeSet<String>, stream: Stream) -> Result<(), StreamError> {
         let response = match self.docker.images(names).await {
-            Ok(images) => Images::Here(images),
+            Ok(images) => Images::Found(images),
             Err(error) => Images::Failed { failed: chain(&error) },
         };
-        stream.answer(&response).await
+        stream.respond(&response).await
     }
 
     async fn switch_dataplane(&self, on: bool, stream: Stream) -> Result<(), StreamError> {
         let response = match self.exposed_ports.set_ebpf_enabled(on).await {
-            Ok(how) => DataPlaneSwitched::Done { how },
+            Ok(description) => DataPlaneSwitched::Done { description },
             Err(error) => DataPlaneSwitched::Failed { failed: error.to_string() },
         };
-        stream.answer(&response).await
+        stream.respond(&response).await
     }
 
     async fn exec(&self, rpc: ExecRpc, mut stream: Stream) -> Result<(), StreamError> {
@@ -307,7 +307,7 @@ async fn finish_log(mut stream: Stream, error: &docker::Error) -> Result<(), Str
         docker::Error::NotRunning(_)
         | docker::Error::NoEngine(_)
         | docker::Error::Refused(_)
-        | docker::Error::LogUnreadable(_) => stream.answer(&log_failure(error)).await,
+        | docker::Error::LogUnreadable(_) => stream.respond(&log_failure(error)).await,
     }
 }
 
@@ -362,7 +362,7 @@ mod tests {
         let (server, mut listener, agent) = control_and_agent();
         let dialed = agent.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Control).await.unwrap();
         let mut control_stream = listener.accept().await.unwrap().open(&()).await.unwrap();
-        control_stream.may_rest();
+        control_stream.allow_long_pauses();
         let mut agent_stream = dialed.accept().await.unwrap();
         agent_stream.next_within::<()>(TIMEOUT).await.unwrap();
 
@@ -394,7 +394,7 @@ mod tests {
             (0..400).for_each(|_| writer.line(orca_logs::Source::Stdout, &"x".repeat(1_000)));
         }
 
-        agent_stream.sender.set_stall(Duration::from_millis(1));
+        agent_stream.sender.set_stall_timeout(Duration::from_millis(1));
         let mut running = tokio::spawn(rpc_handler.run(logs_request(true, false), agent_stream));
         let early = timeout(Duration::from_millis(500), &mut running).await;
         assert!(early.is_err(), "the handler must wait for a paused reader");

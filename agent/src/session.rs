@@ -229,8 +229,8 @@ impl Session {
         let mut stream = server.open(&AgentRequest::Module { digest: digest.to_owned() }).await?;
         let size = match stream.next_within::<Blob>(MODULE_LOOKUP_TIMEOUT.min(self.stall_timeout)).await? {
             Blob::Missing => return Ok(None),
-            Blob::Here { size } if size > MODULE_BYTES_MAX => return Err(FetchError::TooLarge(size)),
-            Blob::Here { size } => size,
+            Blob::Found { size } if size > MODULE_BYTES_MAX => return Err(FetchError::TooLarge(size)),
+            Blob::Found { size } => size,
         };
 
         let mut bytes = BytesMut::new();
@@ -445,7 +445,7 @@ impl Session {
                         heartbeats.reset();
                         message
                     }
-                    _ = heartbeats.tick() => FromAgent::Here,
+                    _ = heartbeats.tick() => FromAgent::Heartbeat,
                 };
                 if let Err(error) = sender.send(&message).await {
                     return chain(&error);
@@ -458,8 +458,8 @@ impl Session {
             let mut announcement_count = 0;
             loop {
                 let desired = match receiver.next::<ToAgent>().await {
-                    Ok(Some(ToAgent::Goal(desired))) => *desired,
-                    Ok(Some(ToAgent::GoalChanges(changes))) => {
+                    Ok(Some(ToAgent::DesiredState(desired))) => *desired,
+                    Ok(Some(ToAgent::DesiredStateDelta(changes))) => {
                         let updated = last_desired
                             .take()
                             .and_then(|mut desired| changes.apply_to(&mut desired).then_some(desired));
@@ -469,13 +469,13 @@ impl Session {
                             None => return "the server sent changes to an unknown desired state".to_owned(),
                         }
                     }
-                    Ok(Some(ToAgent::Leads)) => {
+                    Ok(Some(ToAgent::BecameLeader)) => {
                         announcement_count += 1;
                         leadership.send_replace(Some(announcement_count));
                         self.register_connection(server, connection, true);
                         continue;
                     }
-                    Ok(Some(ToAgent::Follows)) => {
+                    Ok(Some(ToAgent::BecameFollower)) => {
                         leadership.send_replace(None);
                         self.register_connection(server, connection, false);
                         continue;
@@ -519,7 +519,7 @@ async fn renew(server: &Connection) -> Result<Identity, RenewalError> {
 }
 
 async fn notify_restart(server: Connection, notice: AgentRequest) {
-    if !server.agreed().features.contains(RESTART_NOTICE) {
+    if !server.negotiated().features.contains(RESTART_NOTICE) {
         return;
     }
     if let Err(error) = server.request::<_, RestartAck>(&notice, NOTICE_TIMEOUT).await {
@@ -641,7 +641,7 @@ mod tests {
                 panic!("{request:?}")
             }
         };
-        stream.send(&Blob::Here { size: 6 }).await.unwrap();
+        stream.send(&Blob::Found { size: 6 }).await.unwrap();
         stream.send_bytes(b"abc").await.unwrap();
         if digest == "whole" {
             stream.send_bytes(b"def").await.unwrap();
@@ -728,9 +728,9 @@ mod tests {
             desired.tables.routes.insert(RouteKey::try_from(format!("a.test/{count}")).unwrap(), service);
             desired
         };
-        let full = |count| ToAgent::Goal(Box::new(desired(count)));
+        let full = |count| ToAgent::DesiredState(Box::new(desired(count)));
         let changes =
-            |from, to| ToAgent::GoalChanges(Box::new(DesiredStateDelta::between(&desired(from), &desired(to))));
+            |from, to| ToAgent::DesiredStateDelta(Box::new(DesiredStateDelta::between(&desired(from), &desired(to))));
 
         let (received, sessions) = receive_desired_states(vec![full(1), changes(1, 2), changes(2, 5)], 3).await;
         assert_eq!((received, sessions), (vec![desired(1), desired(2), desired(5)], 1));
@@ -744,7 +744,7 @@ mod tests {
     async fn next_report(messages: &mut mpsc::UnboundedReceiver<FromAgent>) -> FromAgent {
         loop {
             match messages.recv().await.unwrap() {
-                FromAgent::Here => {}
+                FromAgent::Heartbeat => {}
                 message => return message,
             }
         }
@@ -775,10 +775,10 @@ mod tests {
         });
 
         let exchange = async {
-            assert!(matches!(from_agent.recv().await.unwrap(), FromAgent::Here), "there is no leader yet");
+            assert!(matches!(from_agent.recv().await.unwrap(), FromAgent::Heartbeat), "there is no leader yet");
             let mut report = Observed::default();
             for (round, at) in [1, 2].into_iter().enumerate() {
-                to_agent.send(ToAgent::Leads).unwrap();
+                to_agent.send(ToAgent::BecameLeader).unwrap();
 
                 match next_report(&mut from_agent).await {
                     FromAgent::Report(full) => assert_eq!(*full, report, "{round}"),

@@ -459,7 +459,7 @@ mod tests {
 
     use orca_model::id::{ClusterId, NodeId};
     use orca_model::time::Timestamp;
-    use orca_wire::identity::{Authority, KeyRequest};
+    use orca_wire::identity::{CertificateAuthority, KeyRequest};
     use orca_wire::{ExpectedPeer, Plane};
 
     use super::*;
@@ -467,7 +467,7 @@ mod tests {
     #[tokio::test]
     async fn the_next_connection_presents_a_renewed_certificate() {
         let now = Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64);
-        let ca = Authority::create(ClusterId(7), now);
+        let ca = CertificateAuthority::create(ClusterId(7), now);
         let node = |number, raft| {
             let request = KeyRequest::generate();
             let issued = ca.issue_node(&request.request(), NodeId(number), raft, now).unwrap();

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use orca_model::id::{ClusterId, NodeId, ReplicaId, Revision};
 use orca_model::route;
-use orca_model::route::{Absence, Backend, Reach, Upstream};
-use orca_wire::identity::{Authority, KeyRequest};
+use orca_model::route::{Backend, BackendLocation, NoBackendReason, Upstream};
+use orca_wire::identity::{CertificateAuthority, KeyRequest};
 use orca_wire::{Access, Endpoint, Listener};
 
 use crate::clock::now;
@@ -17,7 +17,7 @@ use crate::docker::{self, Docker};
 /// Returns the endpoint of a control node that admits all clients, its listener, and the endpoint of node 2 of its
 /// cluster.
 pub fn control_and_agent() -> (Endpoint, Listener, Endpoint) {
-    let ca = Authority::create(ClusterId(7), now());
+    let ca = CertificateAuthority::create(ClusterId(7), now());
     let node = |number, raft| {
         let request = KeyRequest::generate();
         let issued = ca.issue_node(&request.request(), NodeId(number), raft, now()).unwrap();
@@ -41,8 +41,8 @@ pub fn no_engine() -> Docker {
 }
 
 /// A service with one ready replica for each of `reaches`.
-pub fn upstream(endpoint: route::Endpoint, reaches: &[Reach]) -> Arc<Upstream> {
-    let backend = |(number, reach): (u64, &Reach)| Backend {
+pub fn upstream(endpoint: route::Endpoint, reaches: &[BackendLocation]) -> Arc<Upstream> {
+    let backend = |(number, reach): (u64, &BackendLocation)| Backend {
         replica: ReplicaId(number),
         revision: Revision(1),
         reach: *reach,
@@ -52,7 +52,7 @@ pub fn upstream(endpoint: route::Endpoint, reaches: &[Reach]) -> Arc<Upstream> {
     };
     Arc::new(Upstream {
         backends: (1..).zip(reaches).map(backend).collect(),
-        absence: Absence::Failing,
+        absence: NoBackendReason::Failing,
         response_timeout: Duration::from_secs(5),
         response_head_max: None,
         measured: false,

@@ -30,7 +30,7 @@ pub async fn serve(rpc: UpdateRpc, mut stream: Stream) -> Result<(), StreamError
         Err(UpdateError::Locked) => UpdateResponse::Locked,
         Err(UpdateError::Failed(failed)) => UpdateResponse::Failed { failed },
     };
-    stream.answer(&response).await
+    stream.respond(&response).await
 }
 
 /// Removes the guard and all files of an update. The installed binary is kept. The server must be stopped.

@@ -17,11 +17,11 @@ use orca_dataplane::{Body, CallResult, Config, DataPlane, DecryptedSecrets, Modu
 use orca_model::certificate::KeyName;
 use orca_model::id::{ClusterId, NodeId, ReplicaId, Revision};
 use orca_model::report::peers::{LinkFailure, LinkStatus};
-use orca_model::route::{Reach, Upstream};
+use orca_model::route::{BackendLocation, Upstream};
 use orca_model::spec::Protocol;
 use orca_model::spec::edge::Sticky;
 use orca_model::time::Timestamp;
-use orca_wire::identity::{Authority, Identity, KeyRequest, ResetKey, SealingKey};
+use orca_wire::identity::{CertificateAuthority, Identity, KeyRequest, ResetKey, SealingKey};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::watch;
@@ -57,14 +57,14 @@ struct Node {
 }
 
 struct Cluster {
-    authority: Authority,
+    authority: CertificateAuthority,
     nodes: BTreeMap<u64, Node>,
 }
 
 /// A replica's number, its node's number, and how it is reached on that node.
-type Replica = (u64, u64, Reach);
+type Replica = (u64, u64, BackendLocation);
 
-fn issue_identity(authority: &Authority, node: u64) -> Identity {
+fn issue_identity(authority: &CertificateAuthority, node: u64) -> Identity {
     let now = Timestamp(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64);
     let request = KeyRequest::generate();
     let issued = authority.issue_node(&request.request(), NodeId(node), None, now).unwrap();
@@ -78,8 +78,9 @@ impl Node {
 
     fn with_workers(workers: usize, identity: Identity, listen: SocketAddr, reset_key: ResetKey) -> Node {
         let mesh = Arc::new(Mesh::default());
-        let neighbours = Some(mesh.clone() as Arc<_>);
-        let config = Config { http: vec![ANY_PORT], workers, limits: limits(), neighbours, ..Default::default() };
+        let mesh_peers = Some(mesh.clone() as Arc<_>);
+        let config =
+            Config { http: vec![ANY_PORT], workers, limits: limits(), neighbours: mesh_peers, ..Default::default() };
         let plane = DataPlane::start(config, Arc::new(Echo)).unwrap();
 
         let (identity_sender, identity_receiver) = watch::channel(identity);
@@ -92,7 +93,7 @@ impl Node {
 impl Cluster {
     fn new(nodes: u64) -> Cluster {
         let now = Timestamp(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64);
-        let authority = Authority::create(ClusterId(7), now);
+        let authority = CertificateAuthority::create(ClusterId(7), now);
         let nodes = (1..=nodes)
             .map(|number| {
                 (number, Node::start(issue_identity(&authority, number), ANY_PORT, SealingKey::generate().reset_key()))
@@ -106,14 +107,14 @@ impl Cluster {
         let placeholder = SocketAddr::from(([0, 0, 0, 0], 0));
         let mut upstream = upstream(&replicas.iter().map(|(id, ..)| (*id, placeholder)).collect::<Vec<_>>());
         for (backend, (_, replica_node, reach)) in upstream.backends.iter_mut().zip(replicas) {
-            backend.reach = if *replica_node == node { *reach } else { Reach::Via(NodeId(*replica_node)) };
+            backend.reach = if *replica_node == node { *reach } else { BackendLocation::Remote(NodeId(*replica_node)) };
             backend.revision = Revision(1);
         }
         change(&mut upstream);
 
         let mut tables = tables_with(upstream);
         let peers = self.nodes.iter().filter(|(number, _)| **number != node);
-        tables.neighbours = peers.map(|(number, other)| (NodeId(*number), other.address)).collect();
+        tables.mesh_peers = peers.map(|(number, other)| (NodeId(*number), other.address)).collect();
 
         let target = &self.nodes[&node];
         target.mesh.apply(&tables);
@@ -204,7 +205,7 @@ async fn a_proxy_reaches_replicas_of_another_node_as_it_does_its_own() {
         http::Response::new(http_body_util::Full::new(vec![b'x'; length].into()))
     })
     .await;
-    cluster.apply_tables_to_all(&[(1, 2, Reach::Here(address))]).await;
+    cluster.apply_tables_to_all(&[(1, 2, BackendLocation::Local(address))]).await;
 
     for node in [2, 1] {
         let mut client = cluster.client(node).await;
@@ -234,7 +235,7 @@ async fn sixteen_workers_never_send_a_request_to_the_busiest_replica() {
     cluster.nodes.insert(1, Node::with_workers(16, identity, ANY_PORT, SealingKey::generate().reset_key()));
     let mut replicas = Vec::new();
     for number in 1..=3 {
-        replicas.push((number, number, Reach::Here(serve(|_| std::future::pending()).await)));
+        replicas.push((number, number, BackendLocation::Local(serve(|_| std::future::pending()).await)));
     }
     cluster.apply_tables_to_all(&replicas).await;
 
@@ -261,7 +262,8 @@ async fn sixteen_workers_never_send_a_request_to_the_busiest_replica() {
 #[tokio::test]
 async fn new_sticky_sessions_go_to_other_nodes_too() {
     let cluster = Cluster::new(2);
-    let replicas = [(1, 1, Reach::Here(named("near").await)), (2, 2, Reach::Here(named("far").await))];
+    let replicas =
+        [(1, 1, BackendLocation::Local(named("near").await)), (2, 2, BackendLocation::Local(named("far").await))];
     cluster.apply_tables(2, &replicas, |_| {}).await;
     cluster.apply_tables(1, &replicas, |upstream| upstream.edge.sticky = Sticky::Cookie).await;
 
@@ -278,7 +280,7 @@ async fn the_local_of_two_idle_replicas_is_preferred_and_the_remote_one_is_the_f
     let cluster = Cluster::new(2);
     let near = named("near").await;
     let far = named("far").await;
-    cluster.apply_tables_to_all(&[(1, 1, Reach::Here(near)), (2, 2, Reach::Here(far))]).await;
+    cluster.apply_tables_to_all(&[(1, 1, BackendLocation::Local(near)), (2, 2, BackendLocation::Local(far))]).await;
 
     let mut client = cluster.client(1).await;
     for _ in 0..20 {
@@ -286,7 +288,12 @@ async fn the_local_of_two_idle_replicas_is_preferred_and_the_remote_one_is_the_f
     }
     assert_eq!(cluster.client(2).await.get("/").await.text(), "far");
 
-    cluster.apply_tables_to_all(&[(1, 1, Reach::Here(nobody().await)), (2, 2, Reach::Here(far))]).await;
+    cluster
+        .apply_tables_to_all(&[
+            (1, 1, BackendLocation::Local(unused_address().await)),
+            (2, 2, BackendLocation::Local(far)),
+        ])
+        .await;
     for _ in 0..20 {
         assert_eq!(client.get("/").await.text(), "far");
     }
@@ -295,7 +302,7 @@ async fn the_local_of_two_idle_replicas_is_preferred_and_the_remote_one_is_the_f
 #[tokio::test]
 async fn an_upgraded_connection_crosses_nodes_and_outlives_a_renewed_certificate() {
     let cluster = Cluster::new(2);
-    cluster.apply_tables_to_all(&[(1, 2, Reach::Here(start_upgrade_server().await))]).await;
+    cluster.apply_tables_to_all(&[(1, 2, BackendLocation::Local(start_upgrade_server().await))]).await;
     let mut client = cluster.client(1).await;
     client.send(UPGRADE).await;
     assert_eq!(client.reply().await.unwrap().status, 101);
@@ -326,7 +333,7 @@ async fn an_http2_replica_serves_concurrent_clients_of_another_node() {
     .await;
 
     for node in [1, 2] {
-        let replicas = [(1, 2, Reach::Here(address))];
+        let replicas = [(1, 2, BackendLocation::Local(address))];
         cluster.apply_tables(node, &replicas, |upstream| upstream.backends[0].protocol = Protocol::H2c).await;
     }
 
@@ -347,7 +354,7 @@ async fn an_http2_replica_serves_concurrent_clients_of_another_node() {
 async fn a_module_on_another_node_is_called_on_that_node() {
     let cluster = Cluster::new(2);
     for node in [1, 2] {
-        cluster.apply_tables(node, &[(5, 2, Reach::Module)], |upstream| upstream.module = true).await;
+        cluster.apply_tables(node, &[(5, 2, BackendLocation::Module)], |upstream| upstream.module = true).await;
     }
 
     let mut client = cluster.client(1).await;
@@ -363,7 +370,7 @@ async fn a_request_for_a_removed_replica_is_refused_and_retried_on_another() {
     let cluster = Cluster::new(3);
     let old = named("old").await;
     let new = named("new").await;
-    let both = [(1, 2, Reach::Here(old)), (2, 3, Reach::Here(new))];
+    let both = [(1, 2, BackendLocation::Local(old)), (2, 3, BackendLocation::Local(new))];
     cluster.apply_tables(1, &both, |_| {}).await;
     cluster.apply_tables(2, &both[1..], |_| {}).await;
     cluster.apply_tables(3, &both[1..], |_| {}).await;
@@ -395,7 +402,7 @@ async fn requests_to_an_unreachable_node_are_served_by_another_node() {
         })
         .await
     };
-    let replicas = [(1, 2, Reach::Here(hanging)), (2, 3, Reach::Here(named("other").await))];
+    let replicas = [(1, 2, BackendLocation::Local(hanging)), (2, 3, BackendLocation::Local(named("other").await))];
     cluster.apply_tables(2, &replicas, |_| {}).await;
     cluster.apply_tables(3, &replicas, |_| {}).await;
     cluster.apply_tables(1, &replicas[..1], |_| {}).await;
@@ -422,7 +429,7 @@ async fn requests_to_an_unreachable_node_are_served_by_another_node() {
 #[tokio::test]
 async fn a_node_that_restarts_after_a_crash_resets_its_previous_connections() {
     let mut cluster = Cluster::new(2);
-    let replicas = [(1, 2, Reach::Here(start_upgrade_server().await))];
+    let replicas = [(1, 2, BackendLocation::Local(start_upgrade_server().await))];
     cluster.apply_tables_to_all(&replicas).await;
     let mut client = cluster.client(1).await;
     client.send(UPGRADE).await;
@@ -447,7 +454,7 @@ async fn a_node_that_restarts_after_a_crash_resets_its_previous_connections() {
 async fn a_write_waits_for_a_node_that_restarts_and_is_never_sent_on_a_pooled_stream() {
     const WRITE: &str = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody";
     let mut cluster = Cluster::new(2);
-    let replicas = [(1, 2, Reach::Here(named("there").await))];
+    let replicas = [(1, 2, BackendLocation::Local(named("there").await))];
     cluster.apply_tables_to_all(&replicas).await;
     let mut client = cluster.client(1).await;
     client.send(WRITE).await;
@@ -483,7 +490,7 @@ async fn stalled_readers_do_not_block_other_clients() {
         http::Response::new(http_body_util::Full::new(vec![b'x'; length].into()))
     })
     .await;
-    cluster.apply_tables_to_all(&[(1, 2, Reach::Here(address))]).await;
+    cluster.apply_tables_to_all(&[(1, 2, BackendLocation::Local(address))]).await;
 
     let mut stalled_clients = Vec::new();
     for _ in 0..40 {
@@ -507,7 +514,7 @@ async fn stalled_readers_do_not_block_other_clients() {
 async fn datagrams_are_forwarded_to_a_replica_and_back() {
     let cluster = Cluster::new(2);
     let server = UdpSocket::bind(ANY_PORT).await.unwrap();
-    cluster.apply_tables_to_all(&[(1, 2, Reach::Here(server.local_addr().unwrap()))]).await;
+    cluster.apply_tables_to_all(&[(1, 2, BackendLocation::Local(server.local_addr().unwrap()))]).await;
 
     let mut stream = cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Datagrams, None).await.unwrap();
     stream.write_all(b"\0\x05hello\0\x00\0\x02yo").await.unwrap();
@@ -548,13 +555,13 @@ async fn probes_detect_a_cut_link_without_any_request() {
 #[tokio::test]
 async fn a_node_that_is_not_a_member_cannot_connect() {
     let cluster = Cluster::new(2);
-    let replicas = [(1, 2, Reach::Here(named("there").await))];
+    let replicas = [(1, 2, BackendLocation::Local(named("there").await))];
     cluster.apply_tables_to_all(&replicas).await;
     assert_eq!(cluster.client(1).await.get("/").await.text(), "there");
 
     // Node 1 is removed from node 2's tables, but still has a certificate.
     let mut tables = tables_with(upstream(&[]));
-    tables.neighbours = BTreeMap::new();
+    tables.mesh_peers = BTreeMap::new();
     cluster.nodes[&2].mesh.apply(&tables);
 
     let connect = || cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None);
@@ -574,7 +581,12 @@ async fn a_node_that_is_not_a_member_cannot_connect() {
 async fn a_replica_without_a_port_is_reached_only_at_a_requested_port() {
     let cluster = Cluster::new(2);
     let address = named("admin").await;
-    cluster.apply_tables_to_all(&[(1, 2, Reach::Here(SocketAddr::new(address.ip(), 0))), (2, 2, Reach::Module)]).await;
+    cluster
+        .apply_tables_to_all(&[
+            (1, 2, BackendLocation::Local(SocketAddr::new(address.ip(), 0))),
+            (2, 2, BackendLocation::Module),
+        ])
+        .await;
     let mesh = &cluster.nodes[&1].mesh;
     let stream = mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, Some(address.port())).await.unwrap();
     assert_eq!(Client::on(stream).get("/").await.text(), "admin");

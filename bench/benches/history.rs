@@ -113,7 +113,7 @@ fn report(state: &State, node: NodeId, round: u64, now: Timestamp) -> Observed {
 
     let placed = state.services.keys().cycle().zip(0_u64..).skip(node.0 as usize * REPLICAS_PER_NODE);
     let replicas = placed.take(REPLICAS_PER_NODE).map(|(name, id)| {
-        (ReplicaId(id), Arc::new(ReplicaReport::bare(name.clone(), Revision(1), Phase::Ready, START)))
+        (ReplicaId(id), Arc::new(ReplicaReport::minimal(name.clone(), Revision(1), Phase::Ready, START)))
     });
 
     let traffic = Traffic { at: now, started: START, services, ..Traffic::default() };

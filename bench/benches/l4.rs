@@ -38,11 +38,11 @@ fn limits(criterion: &mut Criterion) {
     for sources in [1, 1 << 20] {
         let cells = Sketch(RefCell::new(vec![0; (CELLS * ROWS) as usize]));
         let mut number = 0_u64;
-        let gap = gcra::gap(Some(1_000));
+        let interval = gcra::interval(Some(1_000));
         group.bench_function(format!("of {sources} sources"), |bencher| {
             bencher.iter(|| {
                 number += 1;
-                gcra::admits(&cells, mix(number % sources), gap, black_box(number * 1_000))
+                gcra::admits(&cells, mix(number % sources), interval, black_box(number * 1_000))
             });
         });
     }

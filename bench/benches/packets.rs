@@ -20,7 +20,7 @@ use aya::programs::{Program, TestRun as _, TestRunOptions};
 use aya::{Ebpf, EbpfLoader};
 use criterion::{Criterion, Throughput};
 use orca_dataplane::l4::{Backend, CALLS_TO_SETTLE, Config, Exposed, Kernel, Node, Protocol, XdpMode};
-use orca_ebpf::{Address, BACKENDS_MAX, Ends, Family, Plain, Port, Relay, Service, Usual};
+use orca_ebpf::{Address, BACKENDS_MAX, DefaultFrontend, Family, FlowTuple, Plain, Port, Relay, Service};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -145,14 +145,14 @@ fn measure_packets(criterion: &mut Criterion, pins: &Path) -> Result<()> {
         // and takes the path of a response, which needs no exposed address.
         let family = if node.is_ipv4() { Family::V4 } else { Family::V6 };
         let relay_port = orca_ebpf::relay::PORTS.start;
-        let ends = Ends {
+        let tuple = FlowTuple {
             source: address(other),
             destination: address(client),
             source_port: RELAYED_PORT.to_be().into(),
             port: Port::new(relay_port, Protocol::Tcp, family),
         };
-        let relay = Relay { ends, device: DEVICE, flags: Relay::REPLIED, ..Relay::default() };
-        HashMap::try_from(programs.map_mut("RELAYED").ok_or("no such map")?)?.insert(Raw(ends), Raw(relay), 0)?;
+        let relay = Relay { tuple, device: DEVICE, flags: Relay::REPLIED, ..Relay::default() };
+        HashMap::try_from(programs.map_mut("RELAYED").ok_or("no such map")?)?.insert(Raw(tuple), Raw(relay), 0)?;
 
         // The last element is whether the XDP program and the tc program must forward the packet.
         for (name, packet, verdicts) in [
@@ -346,20 +346,20 @@ fn reverse_inner_port(programs: &mut Ebpf) -> Result<()> {
     let mut reversed = Vec::new();
     for index in 1..BACKENDS_MAX {
         let Raw(mut backend) = backends.get(&index, 0)?;
-        if backend.front.port.port == INNER_PORT.to_be() {
-            std::mem::swap(&mut backend.endpoint.address, &mut backend.front.address);
+        if backend.frontend.port.port == INNER_PORT.to_be() {
+            std::mem::swap(&mut backend.endpoint.address, &mut backend.frontend.address);
             backends.set(index, Raw(backend), 0)?;
             reversed.push(backend);
         }
     }
 
-    for orca_ebpf::Backend { endpoint, front, .. } in reversed {
+    for orca_ebpf::Backend { endpoint, frontend, .. } in reversed {
         let mut fronts = HashMap::try_from(programs.map_mut("FRONTS").ok_or("no such map")?)?;
-        fronts.insert(Raw(endpoint), Raw(Usual { front, has_others: 0 }), 0)?;
+        fronts.insert(Raw(endpoint), Raw(DefaultFrontend { frontend, has_other_frontends: 0 }), 0)?;
         let mut services: HashMap<_, Raw<Port>, Raw<Service>> =
             programs.map_mut("SERVICES").ok_or("no such map")?.try_into()?;
-        let Raw(service) = services.get(&Raw(front.port), 0)?;
-        services.insert(Raw(front.port), Raw(Service { address: front.address, ..service }), 0)?;
+        let Raw(service) = services.get(&Raw(frontend.port), 0)?;
+        services.insert(Raw(frontend.port), Raw(Service { address: frontend.address, ..service }), 0)?;
     }
     Ok(())
 }

@@ -148,13 +148,13 @@ fn ready_report(id: ReplicaId, placement: &Placement) -> ReplicaReport {
         restarts: 0,
         failures: 0,
         last_exit: None,
-        trouble: None,
+        current_error: None,
         usage: ReplicaUsage::default(),
         pulled: None,
         pulling: None,
-        unasked: None,
+        registry_error: None,
         ready_after_ms: Some(100),
-        on_trial: false,
+        is_probe_unconfirmed: false,
         runs: BTreeMap::new(),
     }
 }
@@ -197,7 +197,7 @@ fn planning(criterion: &mut Criterion) {
 
     // Every replica of the drained node must move to another node.
     let mut drained = world.state.clone();
-    let command = Command::SetNodeDuty { node: NodeId(7), duty: Availability::Drain };
+    let command = Command::SetNodeAvailability { node: NodeId(7), availability: Availability::Drain };
     drained.apply(world.index + 1, Entry { at: world.now, actor: Actor::Orca, source: None, command });
     with_view(&world, &drained, &mut |view| {
         let tables = route::tables(view);
@@ -259,7 +259,7 @@ fn applying(criterion: &mut Criterion) {
                 index += 1;
                 // Each state has a reader, so every command creates a new one.
                 let reader = Arc::clone(&state);
-                let command = Limits::IN_ENTRIES.hold(command(&state, index));
+                let command = Limits::IN_ENTRIES.wrap_command(command(&state, index));
                 let entry = Entry { at: world.now, actor: actor.clone(), source: None, command };
                 let applied = Arc::make_mut(&mut state).apply(index, entry);
                 assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");

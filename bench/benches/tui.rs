@@ -72,12 +72,12 @@ impl Dashboard {
             ModelUpdate::Volumes(placed().map(|(name, node)| resources::volume(name, &node, name)).collect()),
             ModelUpdate::Backups(resources::listing(backups.collect())),
         ] {
-            model.learn(update);
+            model.apply_update(update);
         }
         for key in keys.chars() {
             model.press(KeyEvent::from(if key == '\n' { KeyCode::Enter } else { KeyCode::Char(key) }));
         }
-        model.learn(ModelUpdate::Metrics(MetricSubject::Cluster, resources::history(360)));
+        model.apply_update(ModelUpdate::Metrics(MetricSubject::Cluster, resources::history(360)));
 
         let viewport = Viewport::Fixed(Rect::new(0, 0, WIDTH, HEIGHT));
         let terminal = Terminal::with_options(CrosstermBackend::new(io::sink()), TerminalOptions { viewport }).unwrap();
@@ -85,8 +85,8 @@ impl Dashboard {
     }
 
     fn frame(&mut self, services: Vec<ServiceStatus>) {
-        self.model.learn(ModelUpdate::Changed { generation: Generation(1), services, gone: Vec::new() });
-        self.model.settle();
+        self.model.apply_update(ModelUpdate::Changed { generation: Generation(1), services, removed: Vec::new() });
+        self.model.sync_selection();
         self.terminal.draw(|frame| orca_tui::draw(&self.model, frame)).map(drop).unwrap();
     }
 

@@ -21,7 +21,7 @@ use orca_dataplane::{Body, CallResult, Config, DataPlane, Modules, Services, Whe
 use orca_logs::Logs;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::resource::Memory;
-use orca_model::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
+use orca_model::route::{Backend, BackendLocation, NoBackendReason, RouteKey, Tables, Upstream};
 use orca_model::spec::ModuleLimits;
 use orca_wasm::{Compiler, Engine, Module, ReplicaConfig, Replicas, runtime};
 
@@ -55,7 +55,7 @@ fn main() {
 
     let logs = Logs::open(directory.path().join("logs"));
     let engine = || {
-        Engine::new(directory.path().join("cache"), modules.handle().clone(), Memory(1 << 30), Compiler::Here)
+        Engine::new(directory.path().join("cache"), modules.handle().clone(), Memory(1 << 30), Compiler::InProcess)
             .expect("an engine")
     };
 
@@ -193,7 +193,7 @@ fn median(mut times: Vec<Duration>) -> Duration {
 
 async fn request(module: &Module) {
     let request = Request::builder().uri("/").header("host", "bench").body(Body::empty()).expect("a request");
-    let response = module.call(request, module.place()).await.expect("an answer");
+    let response = module.call(request, module.try_acquire_permit()).await.expect("an answer");
     response.into_body().collect().await.expect("a whole answer");
 }
 
@@ -215,10 +215,10 @@ fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataP
     let replica = ReplicaId(1);
     let revision = Revision(1);
     let protocol = Default::default();
-    let backend = Backend { replica, revision, reach: Reach::Module, routed: None, weight: 1, protocol };
+    let backend = Backend { replica, revision, reach: BackendLocation::Module, routed: None, weight: 1, protocol };
     let upstream = Upstream {
         backends: vec![backend],
-        absence: Absence::Starting,
+        absence: NoBackendReason::Starting,
         response_timeout: Duration::from_secs(30),
         response_head_max: None,
         measured: false,

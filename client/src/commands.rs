@@ -60,7 +60,7 @@ fn chosen(global: &GlobalOptions, environment: &ClientEnvironment) -> Result<Clu
 }
 
 async fn history_of(session: &Session, service: &ServiceName) -> Result<(Vec<RevisionInfo>, Vec<Receipt>), Failure> {
-    match session.ask(&Request::History { service: service.clone() }).await? {
+    match session.request(&Request::History { service: service.clone() }).await? {
         Response::History { revisions, receipts, .. } => Ok((revisions, receipts)),
         other => Err(unexpected(&other)),
     }

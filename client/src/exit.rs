@@ -109,10 +109,10 @@ pub struct FailureDetails {
     pub others: Vec<Failure>,
     /// The server that responded is not the expected one.
     #[serde(skip)]
-    pub stranger: bool,
+    pub untrusted_peer: bool,
     /// Parts of the files that conflict with the cluster. Their positions in the files are not known yet.
     #[serde(skip)]
-    pub unfit: Vec<Refusal>,
+    pub conflicts: Vec<Refusal>,
 }
 
 impl Failure {
@@ -128,8 +128,8 @@ impl Failure {
             problems: Vec::new(),
             report: String::new(),
             others: Vec::new(),
-            stranger: false,
-            unfit: Vec::new(),
+            untrusted_peer: false,
+            conflicts: Vec::new(),
         };
         Failure { details: Box::new(details) }
     }
@@ -229,7 +229,7 @@ impl From<Refused> for Failure {
         };
         let mut failure = Failure::new(exit, refused.message);
         failure.fix.extend(refused.hint);
-        failure.unfit = refused.unfit;
+        failure.conflicts = refused.conflicts;
         failure
     }
 }
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn a_refusal_becomes_its_exit_code() {
-        let refused = |reason| Refused { reason, message: "no".to_owned(), hint: None, unfit: Vec::new() };
+        let refused = |reason| Refused { reason, message: "no".to_owned(), hint: None, conflicts: Vec::new() };
         let exit = |reason| Failure::from(refused(reason)).exit;
         assert_eq!(exit(Reason::Unauthorised), Exit::Unauthorised);
         assert_eq!(exit(Reason::NotFound), Exit::NotFound);

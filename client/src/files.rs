@@ -22,7 +22,7 @@ use orca_source::component::not_a_component;
 use crate::exit::{Exit, Failure};
 
 /// A user's files may be at any path.
-const READ_OPTIONS: ReadOptions<'static> = ReadOptions { within: None, not_a_module: not_a_component };
+const READ_OPTIONS: ReadOptions<'static> = ReadOptions { root: None, not_a_module: not_a_component };
 
 /// The parsed contents of the configuration files.
 #[derive(Debug)]
@@ -115,7 +115,8 @@ impl ProjectFiles {
     /// The variables that each file received from the `.env` next to it, one line each.
     pub fn variables(&self) -> Vec<String> {
         let describe = |file: &SourceFile| {
-            let variables = toml::used_variables(file, &READ_OPTIONS.beside(file, toml::VARIABLES_FILE).ok()?);
+            let variables =
+                toml::used_variables(file, &READ_OPTIONS.read_referenced_file(file, toml::VARIABLES_FILE).ok()?);
             let assignments: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
             let path = Path::new(&file.name).with_file_name(toml::VARIABLES_FILE);
             (!assignments.is_empty()).then(|| format!("from {}: {}", path.display(), assignments.join(", ")))
@@ -127,7 +128,7 @@ impl ProjectFiles {
     pub fn place(&self, failure: Failure) -> Failure {
         let mut problems = Vec::new();
         for (project, file) in self.projects.iter().zip(&self.sources) {
-            let found = toml::locate_conflicts(file, &faults(project, &failure.unfit));
+            let found = toml::locate_conflicts(file, &faults(project, &failure.conflicts));
             problems.extend(found.into_iter().map(|problem| (problem, file.text.as_str().into())));
         }
 
@@ -136,7 +137,7 @@ impl ProjectFiles {
         }
 
         let mut located = refused(problems, "nothing was deployed", self.colour);
-        located.unfit.clone_from(&failure.unfit);
+        located.conflicts.clone_from(&failure.conflicts);
         // A missing permission is not an error in the files.
         if failure.exit == Exit::Unauthorised {
             located.exit = failure.exit;
@@ -217,7 +218,7 @@ fn find_compose(paths: &[PathBuf]) -> Result<Option<ComposePaths>, Failure> {
         }
     };
 
-    let found = orca_config::files::in_directory(directory)?;
+    let found = orca_config::files::find_in_directory(directory)?;
     let files = if found.services.is_empty() { compose::find(directory) } else { Vec::new() };
     Ok((!files.is_empty()).then_some((files, found.settings)))
 }
@@ -230,7 +231,7 @@ fn find_source(paths: &[PathBuf]) -> Result<Option<(SourceFile, Option<PathBuf>)
         _ => return Ok(None),
     };
 
-    let found = orca_config::files::in_directory(directory)?;
+    let found = orca_config::files::find_in_directory(directory)?;
     // `-f DIRECTORY` with only a cluster.toml deploys the settings.
     if !found.services.is_empty() || (found.settings.is_some() && !paths.is_empty()) {
         return Ok(None);
@@ -247,7 +248,7 @@ fn parse_converted(
     // The conversion has substituted the variables, and has named the project.
     let beside = |file: &SourceFile, path: &str| match path {
         toml::VARIABLES_FILE => Err(FileReadError::Absent),
-        _ => READ_OPTIONS.beside(file, path),
+        _ => READ_OPTIONS.read_referenced_file(file, path),
     };
 
     let name = Label::new("default").expect("this is a label");
@@ -266,7 +267,7 @@ fn parse_converted(
 
 /// A failure that shows each problem in its file. `consequence` ends its message.
 pub fn refused(problems: Vec<(Problem, Arc<str>)>, consequence: &str, colour: bool) -> Failure {
-    let mut failure = Failure::input(format!("{}; {consequence}", orca_config::files::counted(&problems)));
+    let mut failure = Failure::input(format!("{}; {consequence}", orca_config::files::summarize_problems(&problems)));
     for (problem, text) in problems {
         let _ = writeln!(failure.report, "{}", toml::render(&problem, &text, colour)); // Writing to a String cannot fail.
         failure.problems.push(problem);
@@ -276,7 +277,7 @@ pub fn refused(problems: Vec<(Problem, Arc<str>)>, consequence: &str, colour: bo
 
 fn find(paths: &[PathBuf]) -> Result<ConfigPaths, Failure> {
     if paths.is_empty() {
-        let found = orca_config::files::in_directory(Path::new("."))?;
+        let found = orca_config::files::find_in_directory(Path::new("."))?;
         if found.services.is_empty() {
             let failure = Failure::input("there is no service.toml or services/*/service.toml in this directory");
             return Err(add_foreign_file_hints(failure, Path::new("."))
@@ -291,7 +292,7 @@ fn find(paths: &[PathBuf]) -> Result<ConfigPaths, Failure> {
         let metadata =
             fs::metadata(path).map_err(|error| Failure::from(orca_config::files::unreadable(path, &error)))?;
         if metadata.is_dir() {
-            let found = orca_config::files::in_directory(path)?;
+            let found = orca_config::files::find_in_directory(path)?;
             if found.services.is_empty() && found.settings.is_none() {
                 let directory = path.display();
                 let failure =
@@ -442,7 +443,7 @@ mod tests {
         let missing = missing.map(|(name, secret)| (service(name), secret.to_owned())).to_vec();
 
         let mut failure = Failure::input("refused");
-        failure.unfit = vec![
+        failure.conflicts = vec![
             Refusal::RouteTaken { service: service("shop/api"), route, owner: service("hello/web") },
             Refusal::SecretsMissing { missing },
         ];
@@ -477,8 +478,8 @@ mod tests {
             let owner = "shop/web".parse().unwrap();
             let host = |text: &str| Box::new(text.parse().unwrap());
             let mut failure = Failure::input("refused");
-            failure.unfit =
-                vec![Refusal::HostTaken { service, host: host("www.a.test"), owner, held: host("*.a.test") }];
+            failure.conflicts =
+                vec![Refusal::HostTaken { service, host: host("www.a.test"), owner, owner_host: host("*.a.test") }];
             let located = read.place(failure);
             let [problem] = &located.problems[..] else { panic!("{located:?}") };
             assert_eq!(format!("{}:{}", problem.line, problem.column), position, "{written}");

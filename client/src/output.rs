@@ -49,7 +49,7 @@ pub struct Output {
     pub verbose: u8,
     pub yes: bool,
     /// Whether a terminal is available for prompts.
-    pub can_ask: bool,
+    pub is_interactive: bool,
     /// Whether standard error can be redrawn.
     pub live: bool,
     pub out_is_terminal: bool,
@@ -100,7 +100,7 @@ impl Output {
             quiet: global.quiet,
             verbose: global.verbose,
             yes: global.yes,
-            can_ask: io::stdin().is_terminal() && stderr_is_terminal,
+            is_interactive: io::stdin().is_terminal() && stderr_is_terminal,
             live: stderr_is_terminal && !is_dumb && !global.quiet && !global.json,
             out_is_terminal: stdout_is_terminal,
             out_colour: stdout_is_terminal && allows_colour && !is_dumb,
@@ -157,28 +157,28 @@ impl Output {
     /// Progress and remarks: nothing is lost if they are not read.
     pub fn notice(&self, line: &Text) {
         if !self.quiet && !self.json {
-            self.complain(&(line.render(self.err_colour) + "\n"));
+            self.print_to_stderr(&(line.render(self.err_colour) + "\n"));
         }
     }
 
     /// Prints a warning, even with `-q`.
     pub fn warn(&self, message: &str) {
         let line = Text::of(TextStyle::Yellow, "warning:").and(TextStyle::Plain, format!(" {message}"));
-        self.complain(&(line.render(self.err_colour) + "\n"));
+        self.print_to_stderr(&(line.render(self.err_colour) + "\n"));
     }
 
     pub fn fail(&self, failure: &Failure) {
         if self.json {
-            self.complain(&json_line("error", self.staleness(), &Failed { error: failure }));
+            self.print_to_stderr(&json_line("error", self.staleness(), &Failed { error: failure }));
             return;
         }
-        self.complain(&failure.report);
+        self.print_to_stderr(&failure.report);
         let text: String = failed(failure).iter().map(|line| line.render(self.err_colour) + "\n").collect();
-        self.complain(&text);
+        self.print_to_stderr(&text);
     }
 
     /// Writes the text to standard error unchanged.
-    pub fn complain(&self, text: &str) {
+    pub fn print_to_stderr(&self, text: &str) {
         let mut err = io::stderr().lock();
         // There is nowhere left to report this failure.
         let _ = err.write_all(text.as_bytes()).and_then(|()| err.flush());
@@ -189,13 +189,13 @@ impl Output {
         if self.yes {
             return Ok(());
         }
-        if !self.can_ask {
+        if !self.is_interactive {
             return Err(Failure::input(format!("confirmation is required: {question}"))
                 .why("cannot prompt without a terminal")
                 .fix("pass -y to confirm"));
         }
 
-        self.complain(&format!("{question} [y/N] "));
+        self.print_to_stderr(&format!("{question} [y/N] "));
         let mut reply = String::new();
         let read = io::stdin().read_line(&mut reply);
         match (read, reply.trim().to_ascii_lowercase().as_str()) {

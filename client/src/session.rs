@@ -203,7 +203,7 @@ impl Session {
     async fn stale_stream(&self, request: &Request, marker: &StaleMarker) -> Result<Stream, Failure> {
         let request = Request::Stale(Box::new(request.clone()));
         let mut stream = self.client.open(&request, CONNECT_TIMEOUT).await.map_err(|error| self.failure(error))?;
-        match self.answer(&mut stream).await? {
+        match self.read_response(&mut stream).await? {
             Response::Stale(staleness) => {
                 marker.get_or_init(|| staleness);
                 Ok(stream)
@@ -241,10 +241,10 @@ impl Session {
         }
     }
 
-    pub async fn ask(&self, request: &Request) -> Result<Response, Failure> {
+    pub async fn request(&self, request: &Request) -> Result<Response, Failure> {
         if let Some(marker) = self.stale_marker(request) {
             let mut stream = Box::pin(self.stale_stream(request, marker)).await?;
-            return self.answer(&mut stream).await;
+            return self.read_response(&mut stream).await;
         }
 
         quorum::outlast_leader_change(self.deadline, || self.request_from_each_server(request)).await
@@ -257,7 +257,9 @@ impl Session {
             self.check_server(request).await?;
             match self.client.request(request, self.deadline).await {
                 // This server may be the partitioned one, and the request had no effect.
-                Ok(Response::Refused(refused)) if refused.reason == Reason::NoQuorum && self.client.pass_over() => {
+                Ok(Response::Refused(refused))
+                    if refused.reason == Reason::NoQuorum && self.client.skip_current_server() =>
+                {
                     no_quorum_refusal = Some(refused);
                 }
                 Ok(Response::Refused(refused)) => return Err(refused.into()),
@@ -280,7 +282,7 @@ impl Session {
         }
 
         let server = self.client.connection(CONNECT_TIMEOUT).await.map_err(|error| self.failure(error))?;
-        if server.agreed().cluster_version() >= version {
+        if server.negotiated().cluster_version() >= version {
             return Ok(());
         }
 
@@ -294,21 +296,21 @@ impl Session {
 
         let message = format!("{subject} needs cluster version {version}, but an older orca runs on {server}");
         let hint = Some("upgrade orca on every node; `orca nodes` shows their versions".to_owned());
-        Err(Refused { reason: Reason::Conflict, message, hint, unfit: Vec::new() }.into())
+        Err(Refused { reason: Reason::Conflict, message, hint, conflicts: Vec::new() }.into())
     }
 
     /// Abandons an unresponsive server, so that the next request goes to one that responds.
     pub fn leave_server(&self) {
-        self.client.pass_over();
+        self.client.skip_current_server();
     }
 
     /// The server in use or the leader was lost: the next request tries all other servers of the cluster.
-    pub fn start_over(&self) {
-        self.client.start_over(self.servers.get().map(Vec::as_slice).unwrap_or_default());
+    pub fn reset_failover(&self) {
+        self.client.reset_failover(self.servers.get().map(Vec::as_slice).unwrap_or_default());
     }
 
     /// Sends a request whose response may take longer than the session's timeout.
-    pub async fn ask_slow(&self, request: &Request) -> Result<Response, Failure> {
+    pub async fn request_slow(&self, request: &Request) -> Result<Response, Failure> {
         let mut stream = self.follow(request).await?;
         match timeout(SLOW_RESPONSE_TIMEOUT, stream.next::<Response>()).await {
             Ok(Ok(Some(response))) => Ok(response),
@@ -334,7 +336,7 @@ impl Session {
     }
 
     /// Reads the response after the data has been sent on a stream.
-    pub async fn answer(&self, stream: &mut Stream) -> Result<Response, Failure> {
+    pub async fn read_response(&self, stream: &mut Stream) -> Result<Response, Failure> {
         match stream.next_within(self.deadline).await {
             Ok(Response::Refused(refused)) => Err(refused.into()),
             Ok(response) => Ok(response),
@@ -343,7 +345,7 @@ impl Session {
     }
 
     pub async fn status(&self, service: Option<ServiceName>) -> Result<Status, Failure> {
-        match self.ask(&Request::Status { service }).await? {
+        match self.request(&Request::Status { service }).await? {
             Response::Status(status) => Ok(*status),
             other => Err(unexpected(&other)),
         }
@@ -363,7 +365,7 @@ impl Session {
     }
 
     /// Resolves a name that may refer to a service or a project.
-    pub async fn aim(&self, arg: &ServiceArg) -> Result<CommandTarget, Failure> {
+    pub async fn resolve_target(&self, arg: &ServiceArg) -> Result<CommandTarget, Failure> {
         match arg {
             // The cluster checks whether it exists.
             ServiceArg::Full(_) | ServiceArg::Replica { project: Some(_), .. } => {
@@ -387,7 +389,7 @@ impl Session {
 
     fn dial_failure(&self, error: &DialError) -> Failure {
         match error {
-            DialError::Silent { .. } => self.unreachable("the connection timed out"),
+            DialError::TimedOut { .. } => self.unreachable("the connection timed out"),
             DialError::Unreachable { source, .. } => self.unreachable(source),
             DialError::Unavailable { reason, .. } => Failure::new(
                 Exit::Unreachable,
@@ -398,8 +400,8 @@ impl Session {
                 "running services are not affected; try again later: it restarts automatically once the cause is fixed",
             ),
             DialError::Busy { .. } => self.unreachable("it has too many connections; try again in a moment"),
-            DialError::Stranger {
-                stranger: untimely @ (UntrustedPeer::TooEarly { .. } | UntrustedPeer::TooLate { .. }),
+            DialError::Untrusted {
+                untrusted_peer: untimely @ (UntrustedPeer::TooEarly { .. } | UntrustedPeer::TooLate { .. }),
                 ..
             } => Failure::new(
                 Exit::Unreachable,
@@ -407,11 +409,11 @@ impl Session {
             )
             .why(untimely.to_string())
             .fix("check the clock of this machine with `date`; `timedatectl set-ntp true` keeps it synchronized"),
-            DialError::Stranger { stranger, .. } => {
+            DialError::Untrusted { untrusted_peer, .. } => {
                 let mut failure =
                     Failure::new(Exit::Unreachable, format!("the server at {} cannot be trusted", self.destination()))
-                        .why(stranger.to_string());
-                failure.stranger = true;
+                        .why(untrusted_peer.to_string());
+                failure.untrusted_peer = true;
                 failure.fix(match &self.origin {
                     Origin::Context(name) => {
                         format!(
@@ -471,11 +473,11 @@ impl Session {
             StreamError::Stalled(_)
             | StreamError::Cancelled
             | StreamError::Panicked
-            | StreamError::NotUnderstood
+            | StreamError::RejectedAsMalformed
             | StreamError::Ended
             | StreamError::Malformed(_)
             | StreamError::Unexpected { .. }
-            | StreamError::Crowded
+            | StreamError::BufferLimitExceeded
             | StreamError::Encode(_) => Failure::from_error(Exit::General, error),
         }
     }
@@ -484,7 +486,7 @@ impl Session {
 /// Sends a small request that every release forwards to the leader and that every token may send.
 async fn probe(client: Arc<Client>) -> Probe {
     let Ok(server) = client.connection(CONNECT_TIMEOUT).await else { return Probe::Failed };
-    let serves_stale = server.agreed().cluster_version() >= ClusterVersion::V2;
+    let serves_stale = server.negotiated().cluster_version() >= ClusterVersion::V2;
     match client.request(&Request::UpdateSource, RESPONSE_TIMEOUT).await {
         Ok(Response::UpdateSource { .. }) => Probe::Quorum,
         Ok(Response::Refused(refused)) if refused.reason == Reason::NoQuorum && serves_stale => Probe::NoQuorum,
@@ -719,15 +721,19 @@ mod tests {
             at: orca_model::time::Timestamp(1),
             services: vec![service],
             events: Vec::new(),
-            gone: None,
+            removed: None,
         };
         assert_eq!(read::<Progress>(&serde_json::to_string(&progress).unwrap()), progress);
         assert!(matches!(read(r#"{"exit":{"code":3}}"#), ExecOutput::Exit { code: 3 }));
         let failed = r#"{"failed":"the file is gone"}"#;
         assert_eq!(read::<LogRead>(failed), LogRead::Failed { failed: "the file is gone".to_owned() });
 
-        let refused =
-            Refused { reason: Reason::Unauthorised, message: "not for you".to_owned(), hint: None, unfit: Vec::new() };
+        let refused = Refused {
+            reason: Reason::Unauthorised,
+            message: "not for you".to_owned(),
+            hint: None,
+            conflicts: Vec::new(),
+        };
         let text = serde_json::to_string(&serde_json::json!({ "refused": refused })).unwrap();
         let Ok(StreamMessage::Refused { refused }) = serde_json::from_str::<StreamMessage<Progress>>(&text) else {
             panic!("{text}")

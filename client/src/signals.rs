@@ -18,7 +18,7 @@ impl Signals {
     }
 
     /// Never completes for a signal whose handler could not be installed.
-    pub async fn told(&mut self) {
+    pub async fn recv(&mut self) {
         let next = async |signal: &mut io::Result<Signal>| match signal {
             Ok(signal) => drop(signal.recv().await),
             Err(_) => std::future::pending().await,

@@ -1,4 +1,4 @@
-//! Authentication and authorization. [`identify`] finds the caller's token, [`authorise`] checks that its role and
+//! Authentication and authorization. [`identify`] finds the caller's token, [`authorize`] checks that its role and
 //! project allow the verb on the object, and [`Refusals`] rate-limits callers that fail. Nothing is cached per
 //! connection, so revoking a token takes effect on the next request.
 
@@ -12,7 +12,7 @@ use std::time::Duration;
 use orca_model::command::Announcement;
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::Label;
-use orca_model::secret::{TokenId, shown_name};
+use orca_model::secret::{TokenId, display_token_name};
 use orca_model::state::{Role, State, Token};
 use orca_model::time::Timestamp;
 use orca_wire::endpoint::network;
@@ -42,7 +42,7 @@ impl Caller {
 
     /// The caller's name in messages.
     fn display_name(&self) -> String {
-        shown_name(&self.name, self.token.as_str())
+        display_token_name(&self.name, self.token.as_str())
     }
 
     /// Whether this project is visible to the caller.
@@ -218,7 +218,7 @@ fn role_with_article(role: &Role) -> String {
 }
 
 /// Checks that the caller may perform this action. All authorization decisions are made here.
-pub fn authorise(caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Denied> {
+pub fn authorize(caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Denied> {
     let action = || format!("{verb} {object}");
     let required = verb.minimum_role();
     if caller.role < required {
@@ -443,7 +443,7 @@ mod tests {
             {
                 table.push_str(&format!("\n{:<15} {name:<9}", format!("{verb:?}")));
                 for caller in &callers {
-                    let sign = if authorise(caller, verb, object).is_ok() { "+" } else { "-" };
+                    let sign = if authorize(caller, verb, object).is_ok() { "+" } else { "-" };
                     table.push_str(&format!("{sign:>15}"));
                 }
             }
@@ -506,10 +506,10 @@ mod tests {
 
     #[test]
     fn a_denial_names_the_required_role_or_the_project_limit() {
-        let denied = authorise(&caller(Role::Viewer, None), Verb::Deploy, Object::Project(&Label::new("a").unwrap()));
+        let denied = authorize(&caller(Role::Viewer, None), Verb::Deploy, Object::Project(&Label::new("a").unwrap()));
         expect!["`somebody` is a viewer and cannot deploy project a; this requires a deployer"]
             .assert_eq(&denied.unwrap_err().to_string());
-        let denied = authorise(&caller(Role::Admin, Some("a")), Verb::ChangeSettings, Object::Cluster);
+        let denied = authorize(&caller(Role::Admin, Some("a")), Verb::ChangeSettings, Object::Cluster);
         expect!["`somebody` is limited to project a and cannot change settings of the cluster"]
             .assert_eq(&denied.unwrap_err().to_string());
     }

@@ -11,9 +11,9 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use orca_cluster::plan::backup;
-use orca_cluster::plan::backup::{BackupObstacle, Batch};
+use orca_cluster::plan::backup::{BackupBlocker, Batch};
 use orca_model::backup::state::StateBackup;
-use orca_model::backup::{BackupUpdate, Snapshot, WHY_LENGTH_MAX};
+use orca_model::backup::{BackupUpdate, FAILURE_MESSAGE_LENGTH_MAX, Snapshot};
 use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::{NodeId, ServiceName};
@@ -103,7 +103,7 @@ pub async fn record_update(core: &Core, update: BackupUpdate) -> bool {
 }
 
 async fn announce(core: &Core, kind: EventKind, service: Option<&ServiceName>, text: &str) {
-    let text = text.chars().take(WHY_LENGTH_MAX).collect();
+    let text = text.chars().take(FAILURE_MESSAGE_LENGTH_MAX).collect();
     propose(core, Command::Announce(vec![Announcement { kind, service: service.cloned(), replica: None, text }])).await;
 }
 
@@ -149,17 +149,17 @@ fn settings(state: &State) -> Result<&BackupSettings, Refused> {
 }
 
 /// Converts the reason why a backup or restore cannot be planned into a response with a hint.
-fn to_refused(error: BackupObstacle) -> Refused {
+fn to_refused(error: BackupBlocker) -> Refused {
     match error {
-        BackupObstacle::NoService(_) => not_found(error.to_string(), Some("`orca status` lists all services")),
-        BackupObstacle::NoVolume(_) => invalid(error.to_string(), None),
-        BackupObstacle::NoNode(_) => conflict(error.to_string(), "name the node to restore on with `--node`"),
-        BackupObstacle::Immovable(_) | BackupObstacle::Shared(_) => conflict(
+        BackupBlocker::NoService(_) => not_found(error.to_string(), Some("`orca status` lists all services")),
+        BackupBlocker::NoVolume(_) => invalid(error.to_string(), None),
+        BackupBlocker::NoNode(_) => conflict(error.to_string(), "name the node to restore on with `--node`"),
+        BackupBlocker::Immovable(_) | BackupBlocker::Shared(_) => conflict(
             error.to_string(),
             "`orca volume move` moves a volume with its data; if its node is lost, remove it first: orca node rm NODE \
              --force",
         ),
-        BackupObstacle::NoHome(_) | BackupObstacle::Busy(_) => {
+        BackupBlocker::NoHome(_) | BackupBlocker::Busy(_) => {
             conflict(error.to_string(), "`orca status` shows its current state")
         }
     }
@@ -323,7 +323,7 @@ impl BackupCall {
 
             match received {
                 Ok(Some(BackupStep::Working)) => {}
-                Ok(Some(BackupStep::Failed { volume: None, why: reason })) => self.result = Err(reason),
+                Ok(Some(BackupStep::Failed { volume: None, reason })) => self.result = Err(reason),
                 Ok(Some(step)) => return Some(step),
                 Ok(None) => return None,
                 Err(error) if self.result.is_ok() => {
@@ -359,7 +359,7 @@ pub struct RepositoryListing {
     /// The backups of the cluster state, each with a node that can read it.
     pub states: Vec<(NodeId, StateBackup)>,
     /// One error message for each node whose repository could not be read.
-    pub unread: Vec<String>,
+    pub read_errors: Vec<String>,
 }
 
 pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
@@ -392,10 +392,10 @@ pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
         match call.finish().await {
             // All nodes see the same repository.
             Ok(()) if !access.repository.is_directory() => {
-                return Ok(RepositoryListing { unread: Vec::new(), ..listing });
+                return Ok(RepositoryListing { read_errors: Vec::new(), ..listing });
             }
             Ok(()) => {}
-            Err(reason) => listing.unread.push(format!("{}: {reason}", state.node_name(node))),
+            Err(reason) => listing.read_errors.push(format!("{}: {reason}", state.node_name(node))),
         }
     }
 

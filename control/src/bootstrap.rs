@@ -24,7 +24,7 @@ use orca_model::version::ClusterVersion;
 use orca_wire::cause::chain;
 use orca_wire::identity::file::{self, PrivateFileError};
 use orca_wire::identity::{
-    Authority, AuthorityError, Identity, IdentityError, KeyRequest, SealError, SealingKey, Token,
+    CertificateAuthority, CertificateAuthorityError, Identity, IdentityError, KeyRequest, SealError, SealingKey, Token,
 };
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -148,7 +148,7 @@ pub enum BootstrapError {
     #[error(transparent)]
     Vault(#[from] VaultError),
     #[error("cannot issue the first certificate")]
-    Authority(#[from] AuthorityError),
+    CertificateAuthority(#[from] CertificateAuthorityError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error("cannot generate the node's sealing key")]
@@ -212,7 +212,7 @@ pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<B
     let (unseal, new_key_path) = unseal_key(config, layout)?;
     let (vault, root) = Vault::create(cluster, &unseal);
     let data_key = vault.new_data_key(Scope::Cluster, 1, now);
-    let authority = Authority::create(cluster, now);
+    let authority = CertificateAuthority::create(cluster, now);
     let ca_key = vault.seal(&data_key, &SealContext::authority(1), &authority.key().into())?;
 
     let (token, user, first_user) = create_administrator(FIRST_USER, &authority, layout, now)?;
@@ -253,7 +253,7 @@ pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<B
 /// Creates a token with full access, and an identity for it in the data directory.
 fn create_administrator(
     name: &str,
-    authority: &Authority,
+    authority: &CertificateAuthority,
     layout: &Layout,
     now: Timestamp,
 ) -> Result<(Token, Identity, TokenRecord), BootstrapError> {
@@ -273,7 +273,7 @@ fn create_administrator(
 /// key already give full control. The first start displays the credentials, as after a bootstrap.
 pub fn grant_restorer_access(
     cluster: Label,
-    authority: &Authority,
+    authority: &CertificateAuthority,
     layout: &Layout,
     now: Timestamp,
 ) -> Result<(TokenId, TokenRecord), BootstrapError> {
@@ -346,7 +346,7 @@ async fn write_store(
     let raft = Raft::start(RaftConfig::new(member.id, cluster.to_string(), &staging), BootstrapTransport).await?;
     let committed = async {
         raft.initialise(member).await?;
-        let command = Command::Found(Box::new(bootstrap_config));
+        let command = Command::Bootstrap(Box::new(bootstrap_config));
         let entry = Entry { at: now, actor: Actor::Orca, source: None, command };
         Ok::<_, BootstrapError>(raft.propose(entry).await?)
     };

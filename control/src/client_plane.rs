@@ -38,7 +38,7 @@ pub fn connection_token(connection: &Connection) -> Option<&TokenId> {
 /// Serves one connection of the client plane until it closes or its token becomes invalid.
 pub async fn serve(core: Arc<Core>, token: TokenId, connection: Connection) {
     let source = connection.remote_address();
-    let client_version = connection.agreed().cluster_version();
+    let client_version = connection.negotiated().cluster_version();
 
     let handler_core = core.clone();
     let handler_token = token.clone();
@@ -88,7 +88,7 @@ pub async fn execute_with_token(
 
     let caller = match auth::identify(&state, token, source, now()) {
         Ok(caller) => caller,
-        Err(error) => return stream.answer(&Response::Refused(unauthenticated(error))).await,
+        Err(error) => return stream.respond(&Response::Refused(unauthenticated(error))).await,
     };
 
     match request {
@@ -109,7 +109,7 @@ async fn dispatch(
     stream: Stream,
 ) -> Result<(), StreamError> {
     // Shutdown does not wait for requests that run until the client disconnects.
-    let _in_flight = (!request.is_lasting()).then(|| core.in_flight_requests.token());
+    let _in_flight = (!request.is_streaming()).then(|| core.in_flight_requests.token());
 
     let result = match request {
         Request::Plan(deploy) => deploy::plan(core, caller, deploy).await,
@@ -170,11 +170,13 @@ async fn dispatch(
         Request::RevokeToken { id } => token::revoke(core, caller, id).await,
         Request::Join(_) => Err(invalid("joining a machine requires a join token".to_owned(), None)),
         Request::CreateJoinToken { role, expires } => node::create_join_token(core, caller, role, expires).await,
-        Request::SetNodeDuty { node, duty } => node::set_availability(core, caller, &node, duty).await,
+        Request::SetNodeAvailability { node, availability } => {
+            node::set_availability(core, caller, &node, availability).await
+        }
         Request::PlanRebalance => node::rebalance::plan(core, caller).await,
         Request::Rebalance { targets } => node::rebalance::start(core, caller, targets).await,
         Request::Moves => node::rebalance::progress(core, caller).await,
-        Request::TurnDataPlane { node, on } => node::switch_dataplane(core, caller, &node, on).await,
+        Request::SetDataPlane { node, on } => node::switch_dataplane(core, caller, &node, on).await,
         Request::RemoveNode { node } => node::remove(core, caller, &node).await,
         Request::SaveSnapshot => return backup::snapshot::save(core, caller, stream).await,
         Request::ReadStateBackup { backup } => {
@@ -243,16 +245,16 @@ async fn receive_module(
 ) -> Result<(), StreamError> {
     let mut upload = match deploy::receive_module(core, caller, digest, size).await {
         Ok(upload) => upload,
-        Err(refused) => return stream.answer(&Response::Refused(refused)).await,
+        Err(refused) => return stream.respond(&Response::Refused(refused)).await,
     };
 
     while !upload.is_complete() {
         let Some(bytes) = stream.next_bytes().await? else { break };
         if let Err(error) = upload.push(&bytes).await {
-            return stream.answer(&Response::Refused(blob_refusal(error))).await;
+            return stream.respond(&Response::Refused(blob_refusal(error))).await;
         }
     }
 
     let result = deploy::store_module(core, upload).await;
-    stream.answer(&result.unwrap_or_else(Response::Refused)).await
+    stream.respond(&result.unwrap_or_else(Response::Refused)).await
 }

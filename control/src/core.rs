@@ -89,7 +89,7 @@ impl Changed {
         match self.detail {
             None => Response::Unchanged { generation },
             Some(Detail::Revision(revision)) => Response::Revised { generation, revision },
-            Some(Detail::Attempt(attempt)) => Response::Asked { generation, attempt },
+            Some(Detail::Attempt(attempt)) => Response::AttemptRequested { generation, attempt },
             Some(Detail::None | Detail::Node(_) | Detail::Put(_)) => Response::Done { generation },
         }
     }

@@ -169,7 +169,7 @@ impl Mirror {
         last: Option<&str>,
         pushed: Option<&str>,
     ) -> Result<Fetched, GitError> {
-        if let Some(reason) = request.rules.refuses(request.repo) {
+        if let Some(reason) = request.rules.rejection_reason(request.repo) {
             return Err(GitError::Refused(reason));
         }
 

@@ -18,7 +18,7 @@ pub use self::redact::Redactor;
 use crate::pki::vault::{SealContext, Vault, VaultError};
 
 /// The limits for one model response. The CLI waits slightly longer than the total for one request.
-const RESPONSE_LIMITS: Limits = Limits { within: Duration::from_secs(45), bytes: 1 << 20 };
+const RESPONSE_LIMITS: Limits = Limits { timeout: Duration::from_secs(45), bytes: 1 << 20 };
 /// The maximum length quoted from an endpoint's error message.
 const QUOTED_MAX: usize = 300;
 

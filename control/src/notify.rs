@@ -31,7 +31,7 @@ use crate::leader::Overview;
 use crate::pki::vault::{SealContext, Vault};
 use crate::raft::Raft;
 
-const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 64 << 10 };
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(30), bytes: 64 << 10 };
 /// The timeout for each receiver of a test. The client is waiting, and its own timeout is not much longer.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The body of an email repeats the subject in full.
@@ -99,7 +99,7 @@ impl Notifier {
                 let password = self.resolve_optional(state, email.password.as_ref());
                 match (username, password, events.first()) {
                     (Ok(username), Ok(password), Some(event)) => {
-                        mail::send(email, username.zip(password), mail_message(state, event), LIMITS.within).await
+                        mail::send(email, username.zip(password), mail_message(state, event), LIMITS.timeout).await
                     }
                     (Err(reason), ..) | (_, Err(reason), _) => Err((LATER, reason)),
                     (.., None) => Ok(()),
@@ -136,7 +136,7 @@ impl Notifier {
         let is_final =
             status.is_client_error() && !matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT);
         let later = ExportResult::Later { after: collector::retry_after(&response) };
-        Err((if is_final { ExportResult::Refused } else { later }, collector::said(&response)))
+        Err((if is_final { ExportResult::Refused } else { later }, collector::describe_response(&response)))
     }
 
     async fn push_to_collector(
@@ -165,15 +165,15 @@ impl Notifier {
         let groups: Vec<Group<'_>> = events.iter().map(|event| event_group(event)).collect();
         match collector.push(&groups).await {
             collector::Delivery::Accepted { rejected: 0, .. } => Ok(()),
-            collector::Delivery::Accepted { rejected, why: reason } => {
+            collector::Delivery::Accepted { rejected, reason } => {
                 let reason = reason.unwrap_or_else(|| "no reason was given".to_owned());
                 Err((
                     ExportResult::Accepted { rejected },
                     format!("it rejected {}: {reason}", count(rejected, "event")),
                 ))
             }
-            collector::Delivery::Refused { why: reason } => Err((ExportResult::Refused, reason)),
-            collector::Delivery::Later { after, why: reason } => Err((ExportResult::Later { after }, reason)),
+            collector::Delivery::Refused { reason } => Err((ExportResult::Refused, reason)),
+            collector::Delivery::Retryable { after, reason } => Err((ExportResult::Later { after }, reason)),
         }
     }
 

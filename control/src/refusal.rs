@@ -33,7 +33,7 @@ pub fn failed(message: String) -> Refused {
 }
 
 pub fn new_refusal(reason: Reason, message: String, hint: Option<&str>) -> Refused {
-    Refused { reason, message, hint: hint.map(str::to_owned), unfit: Vec::new() }
+    Refused { reason, message, hint: hint.map(str::to_owned), conflicts: Vec::new() }
 }
 
 /// The control plane failed during the request. The message names the cause; the change may still be in the log.
@@ -79,7 +79,7 @@ pub fn blob_refusal(error: BlobError) -> Refused {
 pub fn refused(refusal: Refusal) -> Refused {
     let allow_hint;
     let (reason, hint) = match &refusal {
-        Refusal::HostForbidden { wanted: demand, .. } => {
+        Refusal::HostForbidden { required_access: demand, .. } => {
             allow_hint = allow(demand);
             (Reason::Unauthorised, Some(allow_hint.as_str()))
         }
@@ -121,16 +121,16 @@ pub fn refused(refusal: Refusal) -> Refused {
             | PreviewError::IsPreview { .. },
         ) => (Reason::Conflict, None),
         Refusal::Preview(_) => (Reason::Invalid, None),
-        Refusal::NothingBefore(_) => (Reason::Conflict, Some("`orca history` shows its revisions")),
-        Refusal::Moved { .. } => (Reason::Conflict, Some("plan again")),
+        Refusal::NoEarlierRevision(_) => (Reason::Conflict, Some("`orca history` shows its revisions")),
+        Refusal::StalePlan { .. } => (Reason::Conflict, Some("plan again")),
         Refusal::NothingToPromote(_) => (Reason::Conflict, Some("`orca status` shows its current state")),
         Refusal::Busy { .. }
         | Refusal::Removing(_)
-        | Refusal::SecretMoved { .. }
+        | Refusal::SecretVersionConflict { .. }
         | Refusal::SecretInUse { .. }
         | Refusal::DataKeyTaken(_)
         | Refusal::NoOrder { .. }
-        | Refusal::Founded
+        | Refusal::AlreadyBootstrapped
         | Refusal::LastAdmin => (Reason::Conflict, None),
         Refusal::RouteTaken { .. }
         | Refusal::PortTaken { .. }
@@ -138,7 +138,7 @@ pub fn refused(refusal: Refusal) -> Refused {
         | Refusal::CannotScale { .. }
         | Refusal::CannotRun { .. }
         | Refusal::Several(_)
-        | Refusal::TooMuch(_) => (Reason::Invalid, None),
+        | Refusal::LimitExceeded(_) => (Reason::Invalid, None),
         Refusal::HostTaken { .. } | Refusal::HostOfCluster { .. } => {
             (Reason::Invalid, Some("or deploy it with a token that is not limited to a project"))
         }
@@ -146,5 +146,5 @@ pub fn refused(refusal: Refusal) -> Refused {
         Refusal::NoDependency { .. } => (Reason::Invalid, Some("add it to the project, or correct `depends_on`")),
         Refusal::NoDataKey(_) => (Reason::Failed, Some("try again")),
     };
-    Refused { unfit: conflicts_of(&refusal).to_vec(), ..new_refusal(reason, refusal.to_string(), hint) }
+    Refused { conflicts: conflicts_of(&refusal).to_vec(), ..new_refusal(reason, refusal.to_string(), hint) }
 }

@@ -123,7 +123,7 @@ impl Sessions {
             connection.open(rpc).await.map_err(|source| AgentRpcError::Stream { node: name.to_owned(), source });
         opened.map(|mut stream| {
             // The stream runs at its reader's pace, and its unread data does not block the node's reports.
-            stream.may_rest();
+            stream.allow_long_pauses();
             stream
         })
     }
@@ -185,7 +185,7 @@ impl AgentPlane {
         };
 
         let mut states = self.raft.watch();
-        let supported = connection.agreed().cluster_version();
+        let supported = connection.negotiated().cluster_version();
         let current = states.borrow().version;
         // Looked up now, because the node may have been removed when the connection closes.
         let name = self.raft.state().node_name(node);
@@ -222,11 +222,11 @@ impl AgentPlane {
                         let state = plane.raft.state();
                         Box::pin(image::serve(&plane.sessions, &state, &content, stream)).await
                     }
-                    AgentRequest::Renew { request } => stream.answer(&plane.renew(node, None, &request)).await,
+                    AgentRequest::Renew { request } => stream.respond(&plane.renew(node, None, &request)).await,
                     AgentRequest::Restarting { is_handover } => {
                         info!(node = %name, is_handover, "node is restarting");
                         plane.inbox.record_restart(node, Restart { announced: steady(), is_handover });
-                        stream.answer(&RestartAck).await
+                        stream.respond(&RestartAck).await
                     }
                 };
                 if let Err(error) = served {
@@ -296,9 +296,9 @@ impl AgentPlane {
                             Some(term) => {
                                 self.inbox.connected(term, node);
                                 self.note_address(node, address.as_deref(), source);
-                                ToAgent::Leads
+                                ToAgent::BecameLeader
                             }
-                            None => ToAgent::Follows,
+                            None => ToAgent::BecameFollower,
                         }
                     }
                     changed = states.changed() => {
@@ -319,8 +319,8 @@ impl AgentPlane {
                         let desired = desired_states.borrow_and_update().clone();
                         let Some(desired) = desired else { continue };
                         let message = match &last {
-                            Some(last) => ToAgent::GoalChanges(Box::new(DesiredStateDelta::between(last, &desired))),
-                            None => ToAgent::Goal(Box::new(DesiredState::clone(&desired))),
+                            Some(last) => ToAgent::DesiredStateDelta(Box::new(DesiredStateDelta::between(last, &desired))),
+                            None => ToAgent::DesiredState(Box::new(DesiredState::clone(&desired))),
                         };
                         match sender.send(&message).await {
                             // Closing the session would make the agent reconnect immediately for the same desired
@@ -346,7 +346,7 @@ impl AgentPlane {
             while let Some(message) = receiver.next().await? {
                 self.inbox.contact(node, steady());
                 let report = match (message, last.take()) {
-                    (FromAgent::Here, previous) => {
+                    (FromAgent::Heartbeat, previous) => {
                         last = previous;
                         continue;
                     }
@@ -355,7 +355,7 @@ impl AgentPlane {
                         changes.apply_to(&mut report);
                         report
                     }
-                    (FromAgent::Changes(_), None) => return Err(StreamError::NotUnderstood),
+                    (FromAgent::Changes(_), None) => return Err(StreamError::RejectedAsMalformed),
                 };
                 let term = *requested_term.borrow();
                 if let Some(term) = term {
@@ -431,14 +431,14 @@ pub fn servers_of(state: &State) -> BTreeMap<NodeId, String> {
 pub async fn send_module(blobs: &Blobs, digest: &str, mut stream: Stream) -> Result<(), StreamError> {
     let (mut file, size) = match blobs.read(digest).await {
         Ok(Some(found)) => found,
-        Ok(None) => return stream.answer(&Blob::Missing).await,
+        Ok(None) => return stream.respond(&Blob::Missing).await,
         Err(error) => {
             warn!(error = chain(&error), "a module cannot be sent to a node");
-            return stream.answer(&Blob::Missing).await;
+            return stream.respond(&Blob::Missing).await;
         }
     };
 
-    stream.send(&Blob::Here { size }).await?;
+    stream.send(&Blob::Found { size }).await?;
     let mut chunk = vec![0; CHUNK_LENGTH];
     loop {
         match file.read(&mut chunk).await {
@@ -476,7 +476,7 @@ pub mod tests {
     use std::net::Ipv4Addr;
 
     use orca_model::id::{ClusterId, ServiceName};
-    use orca_wire::identity::{Authority, Identity, KeyRequest};
+    use orca_wire::identity::{CertificateAuthority, Identity, KeyRequest};
     use orca_wire::message::agent::LogsRpc;
     use orca_wire::{Access, Endpoint, ExpectedPeer, Plane};
     use tokio::sync::mpsc;
@@ -487,7 +487,7 @@ pub mod tests {
     pub const SOON: Duration = Duration::from_secs(10);
     const NODE: NodeId = NodeId(2);
 
-    fn node_identity(authority: &Authority, node: NodeId, raft: Option<u64>) -> Identity {
+    fn node_identity(authority: &CertificateAuthority, node: NodeId, raft: Option<u64>) -> Identity {
         let request = KeyRequest::generate();
         let issued = authority.issue_node(&request.request(), node, raft, now()).unwrap();
         request.into_identity(&issued).unwrap()
@@ -495,7 +495,7 @@ pub mod tests {
 
     /// The agent's and the server's ends of a connection, and the endpoints that keep them open.
     pub async fn connections() -> (Connection, Connection, (Endpoint, Endpoint)) {
-        let authority = Authority::create(ClusterId(7), now());
+        let authority = CertificateAuthority::create(ClusterId(7), now());
         let address = (Ipv4Addr::LOCALHOST, 0).into();
         let server_identity = node_identity(&authority, NodeId(1), Some(1));
         let (server, mut accepted) = Endpoint::server(address, server_identity, |_: &_| Ok(())).unwrap();

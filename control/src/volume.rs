@@ -4,7 +4,7 @@ pub mod mover;
 pub mod relay;
 
 use orca_cluster::plan::volume_move;
-use orca_cluster::plan::volume_move::{Unsuitable, VolumeMoveObstacle};
+use orca_cluster::plan::volume_move::{Unsuitable, VolumeMoveBlocker};
 use orca_model::backup::VolumeName;
 use orca_model::command::requirement::VOLUME_COMMANDS;
 use orca_model::id::{NodeId, ServiceName};
@@ -72,21 +72,21 @@ pub fn check_space(node: &str, bytes: u64, free_bytes: u64) -> Result<(), Refuse
 }
 
 /// Converts the reason why a move cannot be planned into a response with a hint.
-pub fn to_refused(error: VolumeMoveObstacle) -> Refused {
+pub fn to_refused(error: VolumeMoveBlocker) -> Refused {
     let hint = match &error {
-        VolumeMoveObstacle::NoVolume(_) => {
+        VolumeMoveBlocker::NoVolume(_) => {
             return not_found(error.to_string(), Some("`orca volume ls` lists all volumes"));
         }
-        VolumeMoveObstacle::Target(reason) => return unsuitable_target(reason),
-        VolumeMoveObstacle::HostDirectory { .. } => "see \"Moving a host directory\" in docs/moving-volumes.md",
-        VolumeMoveObstacle::NoData { status: VolumeStatus::Missing | VolumeStatus::Lost, .. }
-        | VolumeMoveObstacle::SourceUnreachable(_) => {
+        VolumeMoveBlocker::Target(reason) => return unsuitable_target(reason),
+        VolumeMoveBlocker::HostDirectory { .. } => "see \"Moving a host directory\" in docs/moving-volumes.md",
+        VolumeMoveBlocker::NoData { status: VolumeStatus::Missing | VolumeStatus::Lost, .. }
+        | VolumeMoveBlocker::SourceUnreachable(_) => {
             "if the data is lost, restore it on another node: orca backup restore SERVICE --node NODE"
         }
-        VolumeMoveObstacle::NoData { .. } | VolumeMoveObstacle::Scattered { .. } => {
+        VolumeMoveBlocker::NoData { .. } | VolumeMoveBlocker::Scattered { .. } => {
             "`orca volume ls` shows the status of each volume"
         }
-        VolumeMoveObstacle::NoTarget { .. } => "add a node, or change an existing node so that it can run the service",
+        VolumeMoveBlocker::NoTarget { .. } => "add a node, or change an existing node so that it can run the service",
     };
     conflict(error.to_string(), hint)
 }

@@ -14,7 +14,7 @@ use orca_model::command::{Command, Refusal};
 use orca_model::event::Actor;
 use orca_model::id::{Label, ServiceName};
 use orca_model::secret::{Scope, SecretName, TokenId};
-use orca_model::spec::gitops::{directory, trimmed};
+use orca_model::spec::gitops::{directory, normalize_directory};
 use orca_model::state::{Role, State};
 use orca_model::webhook::delivery::{Commit, Push, Signature, form_payload, from_form};
 use orca_model::webhook::image::TaggedImage;
@@ -23,7 +23,7 @@ use orca_model::webhook::repo::{Repo, Scheme};
 use orca_model::webhook::{Ignored, POLLED, Progress, Webhook, WebhookTarget, WebhookUpdate};
 use orca_wire::message::client::{NewWebhook, Refused, Response, WebhookInfo};
 
-use crate::api::secret::{authorise_change, data_key, vault_refusal};
+use crate::api::secret::{authorize_change, data_key, vault_refusal};
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
 use crate::core::{ApiResult, Core, actor_name, version};
@@ -85,7 +85,7 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
         }
     };
 
-    core.authorise(caller, Verb::ChangeTokens, project.as_ref().into())?;
+    core.authorize(caller, Verb::ChangeTokens, project.as_ref().into())?;
     if let Some(name) = &credential {
         check_credential(core, caller, &state, name)?;
     }
@@ -133,19 +133,25 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
 
 /// A directory of the repository; `None` for its root.
 fn repository_path(path: Option<&str>) -> Result<Option<String>, Refused> {
-    let Some(path) = path.and_then(trimmed) else { return Ok(None) };
+    let Some(path) = path.and_then(normalize_directory) else { return Ok(None) };
     directory(path).map_err(|problem| invalid(format!("path: {problem}"), None))?;
     Ok(Some(path.to_owned()))
 }
 
 fn check_encryption(state: &State, repo: &Repo) -> Result<(), Refused> {
-    state.settings.gitops.clone().unwrap_or_default().refuses(repo).map_or(Ok(()), |reason| Err(invalid(reason, None)))
+    state
+        .settings
+        .gitops
+        .clone()
+        .unwrap_or_default()
+        .rejection_reason(repo)
+        .map_or(Ok(()), |reason| Err(invalid(reason, None)))
 }
 
 /// Without a credential, ssh uses the keys of the server's user, which only an admin of the whole cluster may do.
 fn check_ssh_key(caller: &Caller, repo: &Repo, credential: Option<&SecretName>) -> Result<(), Refused> {
     let uses_host_keys = repo.scheme() == Scheme::Ssh && credential.is_none();
-    if uses_host_keys && auth::authorise(caller, Verb::ReachHost, Object::Cluster).is_err() {
+    if uses_host_keys && auth::authorize(caller, Verb::ReachHost, Object::Cluster).is_err() {
         let hint = "store the key as a secret of the project, and name it in `credential` (`--credential`)";
         return Err(invalid(format!("{repo} needs an SSH key"), Some(hint)));
     }
@@ -153,7 +159,7 @@ fn check_ssh_key(caller: &Caller, repo: &Repo, credential: Option<&SecretName>) 
 }
 
 fn check_credential(core: &Core, caller: &Caller, state: &State, name: &SecretName) -> Result<(), Refused> {
-    authorise_change(core, caller, name)?;
+    authorize_change(core, caller, name)?;
     // The webhook would outlive the preview, and read the secret of the next project of that name.
     if name.project().is_some_and(|project| state.previews.contains_key(project)) {
         return Err(invalid(format!("{name} is a secret of a preview"), Some("use a secret of the original project")));
@@ -213,7 +219,7 @@ fn delivery_url(state: &State, id: &TokenId) -> String {
 }
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::ListTokens, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::ListTokens, caller.project.as_ref().into())?;
     let state = core.read().await?;
 
     let polled = state.polled().filter(|polled| is_visible_to(caller, polled));
@@ -255,7 +261,7 @@ fn find(state: &State, caller: &Caller, name_or_id: &str) -> Result<(TokenId, We
 }
 
 pub async fn remove(core: &Core, caller: &Caller, name_or_id: &str) -> ApiResult {
-    core.authorise(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
     let (id, _) = find(&*core.read().await?, caller, name_or_id)?;
     if id == sync::polled_id() {
         let hint = "remove `repo` from [gitops] in cluster.toml, and deploy that file";
@@ -271,35 +277,35 @@ pub async fn remove(core: &Core, caller: &Caller, name_or_id: &str) -> ApiResult
 /// Dry-runs a push. With `deploy`, executes it even if the branch has no new commits.
 pub async fn test(core: &Core, caller: &Caller, name_or_id: &str, deploy: bool) -> ApiResult {
     let verb = if deploy { Verb::ChangeTokens } else { Verb::ListTokens };
-    core.authorise(caller, verb, caller.project.as_ref().into())?;
+    core.authorize(caller, verb, caller.project.as_ref().into())?;
     let state = core.read().await?;
     let (id, webhook) = find(&state, caller, name_or_id)?;
 
     if deploy {
         let id = Some(id).filter(|id| *id != sync::polled_id());
-        propose_update(core, caller, WebhookUpdate::Ask { id }).await?;
+        propose_update(core, caller, WebhookUpdate::RequestSync { id }).await?;
         let actions = vec!["started; `orca webhooks list` shows the result".to_owned()];
-        return Ok(Response::WebhookTested { commit: None, would: actions });
+        return Ok(Response::WebhookTested { commit: None, planned_changes: actions });
     }
 
     match &webhook.target {
         WebhookTarget::Redeploy(service) if sync::has_build(&state, service) => {
             let actions = vec![format!("{service}: builds the pushed commit and deploys its image")];
-            Ok(Response::WebhookTested { commit: None, would: actions })
+            Ok(Response::WebhookTested { commit: None, planned_changes: actions })
         }
         WebhookTarget::Redeploy(service) if state.services.contains_key(service) => {
             let actions = vec![format!("{service}: pulls the image again and replaces all replicas")];
-            Ok(Response::WebhookTested { commit: None, would: actions })
+            Ok(Response::WebhookTested { commit: None, planned_changes: actions })
         }
         WebhookTarget::Redeploy(service) => Err(refused(Refusal::NoService(service.clone()))),
         WebhookTarget::Previews { project, path: _, rules } => {
             let actions = sync::preview::check(&state, project, &webhook.repo, rules)?;
-            Ok(Response::WebhookTested { commit: None, would: actions })
+            Ok(Response::WebhookTested { commit: None, planned_changes: actions })
         }
         WebhookTarget::Infra { .. } => {
             let (commit, actions) =
                 Box::pin(sync::dry_run(core, &id, &webhook)).await.map_err(|reason| invalid(reason, None))?;
-            Ok(Response::WebhookTested { commit: Some(commit), would: actions })
+            Ok(Response::WebhookTested { commit: Some(commit), planned_changes: actions })
         }
     }
 }
@@ -350,13 +356,13 @@ pub async fn deliver_push(
     let webhook = webhook_by_id(&state, id)?;
 
     // An ignored push creates no log entry.
-    if let Err(ignored) = state.judge_push(webhook, delivery.as_deref(), &push, now()) {
+    if let Err(ignored) = state.check_webhook_push(webhook, delivery.as_deref(), &push, now()) {
         return Ok(Err(ignored));
     }
 
     let commit = push.commit.clone();
     let caller = Caller { source, ..caller(id, webhook, Some(&commit)) };
-    let accepted = propose_update(core, &caller, WebhookUpdate::Take { id: id.clone(), delivery, push }).await?;
+    let accepted = propose_update(core, &caller, WebhookUpdate::AcceptPush { id: id.clone(), delivery, push }).await?;
     Ok(if accepted.detail.is_some() { Ok(commit.id) } else { Err(Ignored::Known) })
 }
 
@@ -431,7 +437,7 @@ pub async fn deliver_pull_request(
     };
 
     let caller = Caller { source, ..caller(id, webhook, None) };
-    let accepted = propose_update(core, &caller, WebhookUpdate::TakePullRequest { id: id.clone(), event }).await?;
+    let accepted = propose_update(core, &caller, WebhookUpdate::AcceptPullRequest { id: id.clone(), event }).await?;
     Ok(if accepted.detail.is_some() { Ok(subject) } else { Err(Ignored::Outdated) })
 }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use orca_dataplane::{Config, DataPlane, DecryptedSecrets, NoModules};
 use orca_model::certificate::KeyName;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
-use orca_model::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
+use orca_model::route::{Backend, BackendLocation, NoBackendReason, RouteKey, Tables, Upstream};
 use orca_model::spec::{Edge, Protocol};
 use rcgen::{CertificateParams, KeyPair};
 use zeroize::Zeroizing;
@@ -64,14 +64,14 @@ fn upstream(number: u64) -> Upstream {
     let backend = |replica| Backend {
         replica: ReplicaId(replica),
         revision: Revision(1),
-        reach: Reach::Here(SocketAddr::from(([127, 0, 0, 1], 1))),
+        reach: BackendLocation::Local(SocketAddr::from(([127, 0, 0, 1], 1))),
         routed: None,
         weight: 1,
         protocol: Protocol::Http1,
     };
     Upstream {
         backends: vec![backend(2 * number + 1), backend(2 * number + 2)],
-        absence: Absence::Starting,
+        absence: NoBackendReason::Starting,
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
         measured: false,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use orca_dataplane::{Config, DataPlane, Limits, NoModules};
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
-use orca_model::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
+use orca_model::route::{Backend, BackendLocation, NoBackendReason, RouteKey, Tables, Upstream};
 use orca_model::spec::Protocol;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -35,11 +35,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let name = ServiceName::new(Label::new("example")?, Label::new("server")?);
     let replica = ReplicaId(1);
     let revision = Revision(1);
-    let reach = Reach::Here(server);
+    let reach = BackendLocation::Local(server);
     let backend = Backend { replica, revision, reach, routed: None, weight: 1, protocol };
     let upstream = Upstream {
         backends: vec![backend],
-        absence: Absence::Starting,
+        absence: NoBackendReason::Starting,
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
         measured: false,

@@ -78,7 +78,7 @@ fn own_certificates(tables: &Tables) -> impl Iterator<Item = (&RouteKey, &Tls, &
 pub(crate) mod tests {
     use orca_model::certificate::KeyName;
     use orca_model::id::Label;
-    use orca_model::route::{Absence, Upstream};
+    use orca_model::route::{NoBackendReason, Upstream};
     use zeroize::Zeroizing;
 
     use super::*;
@@ -90,7 +90,7 @@ pub(crate) mod tests {
     pub fn empty_upstream() -> Upstream {
         let upstream = serde_json::json!({
             "backends": [],
-            "absence": Absence::Starting,
+            "absence": NoBackendReason::Starting,
             "response_timeout": { "secs": 60, "nanos": 0 },
             "module": false,
         });
@@ -130,7 +130,7 @@ pub(crate) mod tests {
     #[test]
     fn a_readiness_change_recompiles_only_its_service() {
         let mut after = tables();
-        change(&mut after, "web", |upstream| upstream.absence = Absence::Failing);
+        change(&mut after, "web", |upstream| upstream.absence = NoBackendReason::Failing);
         let (compiled, reused) = update(after, DecryptedSecrets::default());
         assert_eq!(reused, ["certificates", "api"]);
         assert_eq!(compiled.rules.len(), 2);

@@ -122,7 +122,7 @@ impl DataPlane {
                 modules: Arc::clone(&modules),
                 neighbours: Arc::clone(&neighbours),
                 routed: routed.clone(),
-                book: Arc::clone(&metrics),
+                metrics: Arc::clone(&metrics),
                 admission: Arc::clone(&admission),
                 windows: Arc::clone(&windows),
                 log: log.clone(),
@@ -131,7 +131,8 @@ impl DataPlane {
             };
 
             let limit = Arc::clone(&connection_limit);
-            let worker_listeners = WorkerListeners { listeners: sockets, chooser: metrics.chooser(), limit };
+            let worker_listeners =
+                WorkerListeners { listeners: sockets, request_source: metrics.request_source(), limit };
             let commands = spawn_worker(index, worker_config, worker_listeners).map_err(StartError::Worker)?;
             workers.push(Worker { commands, metrics });
         }
@@ -229,9 +230,9 @@ impl DataPlane {
     pub fn legacy(&self, now: Timestamp) -> HandoverCounters {
         // The order matters: a request routed in between is in flight when that count is read, and a worker that has
         // exited has counted all its requests.
-        let is_choosing = self.expects_requests();
+        let is_routing = self.expects_requests();
         let is_final = self.0.workers.iter().all(|worker| worker.commands.is_closed());
-        HandoverCounters { is_choosing, is_final, traffic: self.traffic(now) }
+        HandoverCounters { is_routing, is_final, traffic: self.traffic(now) }
     }
 
     /// The number of requests that are waiting for a replica.
@@ -280,7 +281,7 @@ impl DataPlane {
 
     /// Whether a listener or a client's connection can still bring a request.
     pub fn expects_requests(&self) -> bool {
-        self.0.workers.iter().any(|worker| worker.metrics.is_choosing())
+        self.0.workers.iter().any(|worker| worker.metrics.is_routing())
     }
 
     /// Keeps accepting, but closes each connection after its next response. Returns when the idle connections are closed.

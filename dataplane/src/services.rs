@@ -440,7 +440,7 @@ impl Table {
             }
 
             let unready = backends.split_off(upstream.backends.len());
-            let hold = upstream.absence.may_end_soon().then(|| upstream.hold.unwrap_or(hold_time_max));
+            let hold = upstream.absence.may_recover_soon().then(|| upstream.hold.unwrap_or(hold_time_max));
             let is_replaced = upstream.hold.is_some_and(|hold| !hold.is_zero());
             let internal = upstream.endpoint.internal;
             let measured = upstream.measured.then(|| registry.unserved(name));

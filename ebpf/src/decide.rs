@@ -14,7 +14,8 @@ pub use crate::packet::Packet;
 use crate::relay::{self, RelayTable, Relays};
 use crate::spread;
 use crate::{
-    Address, AddressScope, Allowed, Backend, Endpoint, Flow, Front, Inner, Port, Reason, Relay, Service, UdpFlow, Usual,
+    Address, AddressScope, Allowed, Backend, BackendFlow, DefaultFrontend, Endpoint, Flow, Frontend, Port, Reason,
+    Relay, Service, UdpFlow,
 };
 
 /// The maps, and the other information that the decisions need from the kernel.
@@ -35,11 +36,11 @@ pub trait Tables: Cells + Relays {
     fn tracked(&self, flow: &Flow) -> Option<Index>;
     fn track(&self, flow: &Flow, backend: Index);
     /// The frontend that a client uses to reach a container, if it is not the container's default frontend.
-    fn other_frontend(&self, flow: &Inner) -> Option<&Front>;
-    fn set_other_frontend(&self, flow: &Inner, front: &Front);
-    fn remove_other_frontend(&self, flow: &Inner);
+    fn other_frontend(&self, flow: &BackendFlow) -> Option<&Frontend>;
+    fn set_other_frontend(&self, flow: &BackendFlow, frontend: &Frontend);
+    fn remove_other_frontend(&self, flow: &BackendFlow);
     /// The default frontend of a container, if the container is behind an exposed port.
-    fn default_frontend(&self, endpoint: &Endpoint) -> Option<&Usual>;
+    fn default_frontend(&self, endpoint: &Endpoint) -> Option<&DefaultFrontend>;
     /// Whether a socket of the host owns this connection.
     fn is_host_connection(&self, packet: &Packet) -> bool;
     /// Whether a SYN for this port was passed to the host since the loader last checked.
@@ -79,7 +80,7 @@ fn drop_reason(tables: &impl Tables, service: &Service, packet: &Packet, now: im
         return Some(Reason::NotAllowed);
     }
 
-    let is_limited = service.packet_gap != 0 || service.connection_gap != 0 && packet.opens_connection();
+    let is_limited = service.packet_interval != 0 || service.connection_interval != 0 && packet.opens_connection();
     if !is_limited || relay::may_be_relayed(packet) && tables.scope(&packet.source) == AddressScope::Node {
         return None;
     }
@@ -89,10 +90,11 @@ fn drop_reason(tables: &impl Tables, service: &Service, packet: &Packet, now: im
     let source = if a | b == 0 { Address([a, b, c, d]) } else { Address([a, b, 0, 0]) };
     let salt = u64::from(service.index) << 1;
     let now = now();
-    if packet.opens_connection() && exceeds_rate(tables, &source, salt | 1, service.connection_gap, 1, now) {
+    if packet.opens_connection() && exceeds_rate(tables, &source, salt | 1, service.connection_interval, 1, now) {
         return Some(Reason::TooManyConnections);
     }
-    exceeds_rate(tables, &source, salt, service.packet_gap, tables.segments(), now).then_some(Reason::TooManyPackets)
+    exceeds_rate(tables, &source, salt, service.packet_interval, tables.segments(), now)
+        .then_some(Reason::TooManyPackets)
 }
 
 #[inline(always)]
@@ -158,7 +160,7 @@ pub fn relay_to_node<'a, T: Tables>(
 
     if packet.opens_connection() {
         // The connection stays on this node, but an earlier one with the same addresses may have been relayed.
-        relay::forget(tables, &packet.ends());
+        relay::forget(tables, &packet.tuple());
     }
     None
 }
@@ -166,16 +168,16 @@ pub fn relay_to_node<'a, T: Tables>(
 /// The entry of a UDP flow that continues to be relayed.
 #[inline(always)]
 fn relayed_flow<'a, T: Tables>(tables: &'a T, packet: &Packet, now: u32) -> Option<&'a Relay> {
-    let ends = packet.ends();
-    let relay = tables.relay(RelayTable::Transient, &ends)?;
+    let tuple = packet.tuple();
+    let relay = tables.relay(RelayTable::Transient, &tuple)?;
     let index = relay.backend as Index;
     let has_node_left = match tables.backend(index) {
         // The index may have been reused for another backend.
-        Some(node) => !node.endpoint.address.is(&relay.ends.destination) || tables.is_draining(index),
+        Some(node) => !node.endpoint.address.is(&relay.tuple.destination) || tables.is_draining(index),
         None => true,
     };
 
-    if relay::resume(tables, &ends, relay, has_node_left, now) { Some(relay) } else { None }
+    if relay::resume(tables, &tuple, relay, has_node_left, now) { Some(relay) } else { None }
 }
 
 /// The container of a UDP flow, or 0 if the flow is new, was idle, or its container is draining or gone.
@@ -223,7 +225,7 @@ pub fn enter<'a, T: Tables>(
     };
 
     // Replies come from the container's default frontend unless the client has an entry for another one.
-    if !is_for_frontend(&backend.front, packet) {
+    if !is_for_frontend(&backend.frontend, packet) {
         record_frontend(tables, backend, packet);
     } else if !is_established {
         clear_frontend(tables, backend, packet);
@@ -295,26 +297,31 @@ fn choose_backend(tables: &impl Tables, service: &Service, packet: &Packet, now:
 
 /// Whether a packet was sent to this frontend.
 #[inline(always)]
-pub(crate) fn is_for_frontend(front: &Front, packet: &Packet) -> bool {
-    front.address.is(&packet.destination) && front.port.port == packet.port.port && front.device == packet.device
+pub(crate) fn is_for_frontend(frontend: &Frontend, packet: &Packet) -> bool {
+    frontend.address.is(&packet.destination)
+        && frontend.port.port == packet.port.port
+        && frontend.device == packet.device
 }
 
 #[inline(always)]
 fn record_frontend(tables: &impl Tables, backend: &Backend, packet: &Packet) {
-    let flow = Inner { client: packet.source, client_port: u32::from(packet.source_port), backend: backend.endpoint };
+    let flow =
+        BackendFlow { client: packet.source, client_port: u32::from(packet.source_port), backend: backend.endpoint };
     if let Some(recorded) = tables.other_frontend(&flow)
         && is_for_frontend(recorded, packet)
     {
         return;
     }
-    let front = Front { address: packet.destination, port: packet.port, device: packet.device, mtu: backend.front.mtu };
-    tables.set_other_frontend(&flow, &front);
+    let frontend =
+        Frontend { address: packet.destination, port: packet.port, device: packet.device, mtu: backend.frontend.mtu };
+    tables.set_other_frontend(&flow, &frontend);
 }
 
 /// The client may have used the same source port with another frontend before.
 #[inline(always)]
 fn clear_frontend(tables: &impl Tables, backend: &Backend, packet: &Packet) {
-    let flow = Inner { client: packet.source, client_port: u32::from(packet.source_port), backend: backend.endpoint };
+    let flow =
+        BackendFlow { client: packet.source, client_port: u32::from(packet.source_port), backend: backend.endpoint };
     // Unlike a deletion, a lookup takes no lock.
     if tables.other_frontend(&flow).is_some() {
         tables.remove_other_frontend(&flow);
@@ -323,7 +330,7 @@ fn clear_frontend(tables: &impl Tables, backend: &Backend, packet: &Packet) {
 
 /// The frontend from which the client expects this packet of a container. `None` leaves the packet to the host.
 #[inline(always)]
-pub fn leave<'a, T: Tables>(tables: &'a T, packet: &Packet) -> Option<&'a Front> {
+pub fn leave<'a, T: Tables>(tables: &'a T, packet: &Packet) -> Option<&'a Frontend> {
     let port = Port { port: packet.source_port, ..packet.port };
     let backend = Endpoint { address: packet.source, port };
     let default_frontend = tables.default_frontend(&backend)?;
@@ -332,11 +339,11 @@ pub fn leave<'a, T: Tables>(tables: &'a T, packet: &Packet) -> Option<&'a Front>
         return None;
     }
 
-    if default_frontend.has_others != 0 {
-        let flow = Inner { client: packet.destination, client_port: u32::from(packet.port.port), backend };
+    if default_frontend.has_other_frontends != 0 {
+        let flow = BackendFlow { client: packet.destination, client_port: u32::from(packet.port.port), backend };
         if let Some(other) = tables.other_frontend(&flow) {
             return Some(other);
         }
     }
-    Some(&default_frontend.front)
+    Some(&default_frontend.frontend)
 }

@@ -22,21 +22,21 @@ pub trait Cells {
 }
 
 /// Nanoseconds between two packets at a rate per second; 0 for no limit.
-pub fn gap(per_second: Option<u32>) -> u32 {
+pub fn interval(per_second: Option<u32>) -> u32 {
     // A rate above one packet per nanosecond results in 0, which disables the limit.
     per_second.map_or(0, |rate| (SECOND / u64::from(rate.max(1))) as u32)
 }
 
 /// Whether a packet is within the limit. An admitted packet is counted.
 #[inline(always)]
-pub fn admits(cells: &impl Cells, source: u64, gap: u32, now: u64) -> bool {
-    admits_merged(cells, source, gap, 1, now)
+pub fn admits(cells: &impl Cells, source: u64, interval: u32, now: u64) -> bool {
+    admits_merged(cells, source, interval, 1, now)
 }
 
 /// The same for packets that the kernel merged into one; `count` is at least 1. They cannot be separated, so all are
 /// admitted if the first is within the limit, and the source then waits for correspondingly longer.
 #[inline(always)]
-pub fn admits_merged(cells: &impl Cells, source: u64, gap: u32, count: u32, now: u64) -> bool {
+pub fn admits_merged(cells: &impl Cells, source: u64, interval: u32, count: u32, now: u64) -> bool {
     let first_cell = source as u32 % CELLS;
     let second_cell = CELLS + (source >> 32) as u32 % CELLS;
     let first_until = cells.read(first_cell);
@@ -44,11 +44,11 @@ pub fn admits_merged(cells: &impl Cells, source: u64, gap: u32, count: u32, now:
 
     let until = if first_until < second_until { first_until } else { second_until };
     let start = if until < now { now } else { until };
-    if start + u64::from(gap) > now + SECOND {
+    if start + u64::from(interval) > now + SECOND {
         return false;
     }
 
-    let until = start + u64::from(gap) * u64::from(count);
+    let until = start + u64::from(interval) * u64::from(count);
     // A cell with a later time is shared with another source, and must keep that time.
     if first_until < until {
         cells.write(first_cell, until);
@@ -63,7 +63,7 @@ pub fn admits_merged(cells: &impl Cells, source: u64, gap: u32, count: u32, now:
 mod tests {
     use std::cell::RefCell;
 
-    use super::{CELLS, Cells, ROWS, SECOND, admits, admits_merged, gap};
+    use super::{CELLS, Cells, ROWS, SECOND, admits, admits_merged, interval};
     use crate::hash::mix;
 
     struct Sketch(RefCell<Vec<u64>>);
@@ -84,7 +84,7 @@ mod tests {
     /// How many of `tries` packets are admitted when they are spread evenly over `seconds`.
     fn admitted(cells: &Sketch, source: u64, rate: u32, tries: u64, seconds: u64) -> u64 {
         let times = (0..tries).map(|number| 10 * SECOND + seconds * SECOND * number / tries);
-        times.filter(|now| admits(cells, source, gap(Some(rate)), *now)).count() as u64
+        times.filter(|now| admits(cells, source, interval(Some(rate)), *now)).count() as u64
     }
 
     #[test]
@@ -97,14 +97,14 @@ mod tests {
     #[test]
     fn merged_packets_count_individually_even_if_they_exceed_the_burst() {
         let cells = sketch();
-        let admitted_at = |now| admits_merged(&cells, mix(1), gap(Some(10)), 40, now);
+        let admitted_at = |now| admits_merged(&cells, mix(1), interval(Some(10)), 40, now);
         assert_eq!([10, 10, 13, 14].map(|seconds| admitted_at(seconds * SECOND)), [true, false, false, true]);
     }
 
     #[test]
     fn one_idle_second_restores_the_full_burst() {
         let cells = sketch();
-        let admitted_at = |now| (0..200).filter(|_| admits(&cells, mix(1), gap(Some(50)), now)).count();
+        let admitted_at = |now| (0..200).filter(|_| admits(&cells, mix(1), interval(Some(50)), now)).count();
         assert_eq!(
             [
                 admitted_at(10 * SECOND),
@@ -123,7 +123,7 @@ mod tests {
             admitted(&cells, mix(source), 100, 300, 1);
         }
         let refused =
-            (10_000..20_000).filter(|source| !admits(&cells, mix(*source), gap(Some(100)), 11 * SECOND)).count();
+            (10_000..20_000).filter(|source| !admits(&cells, mix(*source), interval(Some(100)), 11 * SECOND)).count();
         // A source shares both of its cells with flooding sources in about one of a thousand cases.
         assert!(refused <= 30, "{refused} of 10000");
     }

@@ -48,15 +48,15 @@ pub const TRACKED_MAX: u32 = 65_536;
 pub const RELAYED_MAX: u32 = 131_072;
 /// The same for the [transient](relay::RelayTable::Transient) table, whose least recently used entry the kernel evicts
 /// first.
-pub const FLEETING_MAX: u32 = 65_536;
+pub const TRANSIENT_MAX: u32 = 65_536;
 /// The number of allowed source prefixes, for all exposed ports together.
 pub const ALLOWED_MAX: u32 = 16_384;
 /// The number of prefixes with an [`AddressScope`]: this node's addresses and networks, and the addresses of other
 /// nodes.
-pub const PLACES_MAX: u32 = 4096;
+pub const SCOPE_PREFIXES_MAX: u32 = 4096;
 /// The 64-bit words of a bitmap with one bit for each IPv4 /16 block. A set bit means that the whole block is
 /// [`AddressScope::External`], which saves a prefix lookup.
-pub const DISTANT_WORDS: u32 = 65_536 / 64;
+pub const EXTERNAL_BLOCK_WORDS: u32 = 65_536 / 64;
 /// UDP flows to local containers; the least recently used one is evicted first.
 pub const UDP_FLOWS_MAX: u32 = 32_768;
 
@@ -113,9 +113,9 @@ pub struct Service {
     /// A combination of [`Service::HOST_FLOWS`] and the other flags.
     pub flags: u32,
     /// The minimum average interval between two packets of one source, in nanoseconds; 0 for no limit.
-    pub packet_gap: u32,
+    pub packet_interval: u32,
     /// The same for new connections.
-    pub connection_gap: u32,
+    pub connection_interval: u32,
     /// The node's address that most clients use. Other destinations are looked up among all of the node's addresses.
     pub address: Address,
 }
@@ -146,7 +146,7 @@ pub struct UdpFlow {
 /// The address and port of the node through which clients reach a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
-pub struct Front {
+pub struct Frontend {
     pub address: Address,
     pub port: Port,
     /// The device on which the clients' packets arrive and the replies leave.
@@ -158,10 +158,10 @@ pub struct Front {
 /// The frontend that most clients of a container use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
-pub struct Usual {
-    pub front: Front,
+pub struct DefaultFrontend {
+    pub frontend: Frontend,
     /// Not 0 if some clients use another frontend. Their connections are then recorded in a separate map.
-    pub has_others: u32,
+    pub has_other_frontends: u32,
 }
 
 /// A container behind an exposed port, or another node that has such containers.
@@ -175,7 +175,7 @@ pub struct Backend {
     /// The host's end of the container's veth pair. For a node, the device that leads to it.
     pub device: u32,
     /// For a node, only `address` (the source of relayed packets) and `mtu` (of the device that leads to it) are set.
-    pub front: Front,
+    pub frontend: Frontend,
     /// [`Service::index`] of the port that it is behind. A container behind two of them is here twice.
     pub service: u32,
 }
@@ -192,7 +192,7 @@ pub struct Flow {
 /// A client's connection after translation to its container's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
-pub struct Inner {
+pub struct BackendFlow {
     pub client: Address,
     pub client_port: u32,
     pub backend: Endpoint,
@@ -201,7 +201,7 @@ pub struct Inner {
 /// The addresses, ports and protocol of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
-pub struct Ends {
+pub struct FlowTuple {
     pub source: Address,
     pub destination: Address,
     pub source_port: u32,
@@ -213,7 +213,7 @@ pub struct Ends {
 #[repr(C)]
 pub struct Relay {
     /// The tuple that the packets get.
-    pub ends: Ends,
+    pub tuple: FlowTuple,
     /// The device on which they leave.
     pub device: u32,
     /// The [`Backend`] index of the other node.
@@ -312,15 +312,15 @@ unsafe impl Plain for Service {}
 // SAFETY: as above.
 unsafe impl Plain for Backend {}
 // SAFETY: as above.
-unsafe impl Plain for Front {}
+unsafe impl Plain for Frontend {}
 // SAFETY: as above.
-unsafe impl Plain for Usual {}
+unsafe impl Plain for DefaultFrontend {}
 // SAFETY: as above.
 unsafe impl Plain for Flow {}
 // SAFETY: as above.
-unsafe impl Plain for Inner {}
+unsafe impl Plain for BackendFlow {}
 // SAFETY: as above.
-unsafe impl Plain for Ends {}
+unsafe impl Plain for FlowTuple {}
 // SAFETY: as above.
 unsafe impl Plain for Relay {}
 // SAFETY: as above.
@@ -335,11 +335,11 @@ unsafe impl Plain for spread::Shares {}
 const _: () = {
     assert!(size_of::<Endpoint>() == 16 + 4);
     assert!(size_of::<Service>() == 5 * 4 + 16);
-    assert!(size_of::<Front>() == 16 + 4 + 2 * 4);
+    assert!(size_of::<Frontend>() == 16 + 4 + 2 * 4);
     assert!(size_of::<Backend>() == 8 + 20 + 4 + 28 + 4);
     assert!(size_of::<Flow>() == 16 + 4 + 4);
-    assert!(size_of::<Inner>() == 16 + 4 + 20);
-    assert!(size_of::<Ends>() == 2 * 16 + 2 * 4);
+    assert!(size_of::<BackendFlow>() == 16 + 4 + 20);
+    assert!(size_of::<FlowTuple>() == 2 * 16 + 2 * 4);
     assert!(size_of::<Relay>() == 40 + 4 * 4);
     assert!(size_of::<Allowed>() == 4 + 16);
     assert!(size_of::<Counts>() == 7 * 8);
@@ -391,7 +391,7 @@ impl Backend {
     /// Whether it is another node.
     #[inline(always)]
     pub const fn is_node(&self) -> bool {
-        self.front.device == 0
+        self.frontend.device == 0
     }
 }
 
@@ -402,11 +402,11 @@ impl Relay {
     pub const FINISHED: u32 = 2;
 }
 
-impl Ends {
+impl FlowTuple {
     /// The tuple of a reply.
     #[inline(always)]
-    pub const fn reversed(&self) -> Ends {
-        Ends {
+    pub const fn reversed(&self) -> FlowTuple {
+        FlowTuple {
             source: self.destination,
             destination: self.source,
             source_port: self.port.port as u32,

@@ -119,7 +119,7 @@ pub fn fill(members: &mut [Member]) -> [Index; SLOTS] {
 /// The new value of the slot `old` when `current` is to receive its new connections. `is_live` returns whether a
 /// backend still has its connections. `is_elsewhere` returns whether a tracked connection of this slot belongs to
 /// another live backend than the given one.
-pub fn follow(
+pub fn next_slot(
     old: Slot,
     current: Index,
     is_live: impl Fn(Index) -> bool,
@@ -142,7 +142,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::{Index, Member, SLOTS, Slot, fill, follow};
+    use super::{Index, Member, SLOTS, Slot, fill, next_slot};
 
     fn ring(members: &[(Index, u16)]) -> [Index; SLOTS] {
         let mut members: Vec<_> =
@@ -227,7 +227,7 @@ mod tests {
                         let current = *live.iter().nth(choice % live.len()).unwrap();
                         owners.retain(|_, backend| live.contains(backend));
                         tracked.retain(|_, backend| live.contains(backend));
-                        slot = follow(slot, current, |index| live.contains(&index), |current| {
+                        slot = next_slot(slot, current, |index| live.contains(&index), |current| {
                             tracked.values().any(|backend| *backend != current)
                         });
                     }

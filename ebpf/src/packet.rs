@@ -1,6 +1,6 @@
 //! The fields of a packet that the forwarding decisions use.
 
-use crate::{Address, Ends, Family, Flow, Port, Protocol};
+use crate::{Address, Family, Flow, FlowTuple, Port, Protocol};
 
 /// A TCP or UDP packet without IP options, or a [fragment](crate::fragment) of a UDP datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,15 +72,15 @@ impl Packet {
     }
 
     #[inline(always)]
-    pub fn ends(&self) -> Ends {
+    pub fn tuple(&self) -> FlowTuple {
         let Packet { source, destination, source_port, port, .. } = *self;
-        Ends { source, destination, source_port: u32::from(source_port), port }
+        FlowTuple { source, destination, source_port: u32::from(source_port), port }
     }
 
     /// A copy with other addresses and ports.
     #[inline(always)]
-    pub fn with(&self, ends: &Ends) -> Packet {
-        let Ends { source, destination, source_port, port } = *ends;
+    pub fn with(&self, tuple: &FlowTuple) -> Packet {
+        let FlowTuple { source, destination, source_port, port } = *tuple;
         Packet { source, destination, source_port: source_port as u16, port, ..*self }
     }
 

@@ -19,7 +19,7 @@ use core::ops::Range;
 
 use crate::maglev::Index;
 use crate::packet::Packet;
-use crate::{Backend, Ends, Relay, hash};
+use crate::{Backend, FlowTuple, Relay, hash};
 
 /// The source ports of relayed connections. With default settings, the host's own connections do not use them.
 pub const PORTS: Range<u16> = 16_384..32_768;
@@ -44,12 +44,12 @@ const CLOSED: u32 = Relay::REPLIED | Relay::FINISHED;
 
 /// The maps that hold the state of relayed connections.
 pub trait Relays {
-    fn relay(&self, table: RelayTable, ends: &Ends) -> Option<&Relay>;
+    fn relay(&self, table: RelayTable, tuple: &FlowTuple) -> Option<&Relay>;
     /// Returns false if the table is full, or if `is_new` is set and the entry exists.
-    fn set_relay(&self, table: RelayTable, ends: &Ends, relay: &Relay, is_new: bool) -> bool;
+    fn set_relay(&self, table: RelayTable, tuple: &FlowTuple, relay: &Relay, is_new: bool) -> bool;
     /// Writes [`Relay::seen`] and [`Relay::flags`] of an existing entry.
-    fn update_state(&self, table: RelayTable, ends: &Ends, seen: u32, flags: u32);
-    fn remove_relay(&self, table: RelayTable, ends: &Ends);
+    fn update_state(&self, table: RelayTable, tuple: &FlowTuple, seen: u32, flags: u32);
+    fn remove_relay(&self, table: RelayTable, tuple: &FlowTuple);
     /// The time since which a node has not replied; 0 if it is reachable.
     fn unreachable_since(&self, backend: Index) -> u32;
     fn mark_unreachable(&self, backend: Index, since: u32);
@@ -75,7 +75,7 @@ pub const fn is_older(seen: u32, limit: u32, now: u32) -> bool {
 
 /// Whether a node with this [`Relays::unreachable_since`] receives no new clients.
 #[inline(always)]
-pub const fn is_silent(since: u32, now: u32) -> bool {
+pub const fn is_in_backoff(since: u32, now: u32) -> bool {
     // The last bit of a recorded time is always set, so that it is never zero.
     since != 0 && (now | 1).wrapping_sub(since) < BACKOFF
 }
@@ -90,21 +90,21 @@ pub const fn is_relay_port(port: u16) -> bool {
 /// The entry that leads to the client, if this packet is a reply from another node.
 #[inline(always)]
 pub fn route_reply<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
-    let ends = packet.ends();
-    if let Some(relay) = relays.relay(RelayTable::Established, &ends) {
-        return continue_established(relays, &ends, relay, packet, now());
+    let tuple = packet.tuple();
+    if let Some(relay) = relays.relay(RelayTable::Established, &tuple) {
+        return continue_established(relays, &tuple, relay, packet, now());
     }
 
-    let relay = relays.relay(RelayTable::Transient, &ends)?;
+    let relay = relays.relay(RelayTable::Transient, &tuple)?;
     if relay.flags & Relay::REPLIED == 0 {
         if packet.is_reset() {
             // The reset is not forwarded, so the client retransmits its SYN and the host uses another transport.
             relays.mark_unreachable(relay.backend as Index, now());
             return None;
         }
-        update_both_directions(relays, &ends, relay, now(), Relay::REPLIED);
+        update_both_directions(relays, &tuple, relay, now(), Relay::REPLIED);
     } else if !packet.is_tcp() && now().wrapping_sub(relay.seen) > REFRESH_INTERVAL {
-        update_both_directions(relays, &ends, relay, now(), Relay::REPLIED);
+        update_both_directions(relays, &tuple, relay, now(), Relay::REPLIED);
     }
     Some(relay)
 }
@@ -112,28 +112,28 @@ pub fn route_reply<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn()
 /// The entry for a client's segment within a TCP connection, if another node serves the connection.
 #[inline(always)]
 pub fn route_segment<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
-    let ends = packet.ends();
-    if let Some(relay) = relays.relay(RelayTable::Established, &ends) {
-        return continue_established(relays, &ends, relay, packet, now());
+    let tuple = packet.tuple();
+    if let Some(relay) = relays.relay(RelayTable::Established, &tuple) {
+        return continue_established(relays, &tuple, relay, packet, now());
     }
 
-    let relay = relays.relay(RelayTable::Transient, &ends)?;
+    let relay = relays.relay(RelayTable::Transient, &tuple)?;
     if relay.flags != Relay::REPLIED || packet.closes_connection() {
         return Some(relay);
     }
-    move_connection(relays, [RelayTable::Transient, RelayTable::Established], &ends, relay, now(), Relay::REPLIED)
+    move_connection(relays, [RelayTable::Transient, RelayTable::Established], &tuple, relay, now(), Relay::REPLIED)
 }
 
 /// The entry for an ICMP error about a relayed packet. `packet` is the reply that the quoted packet would have
 /// received.
 #[inline(always)]
 pub fn route_error<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn() -> u32) -> Option<&'a Relay> {
-    let ends = packet.ends();
-    if let Some(relay) = relays.relay(RelayTable::Established, &ends) {
+    let tuple = packet.tuple();
+    if let Some(relay) = relays.relay(RelayTable::Established, &tuple) {
         return Some(relay);
     }
 
-    let relay = relays.relay(RelayTable::Transient, &ends)?;
+    let relay = relays.relay(RelayTable::Transient, &tuple)?;
     if relay.flags & Relay::REPLIED == 0 {
         // The other node is unreachable. The host handles that, so the client does not receive the error.
         relays.mark_unreachable(relay.backend as Index, now());
@@ -145,18 +145,18 @@ pub fn route_error<'a, R: Relays>(relays: &'a R, packet: &Packet, now: impl Fn()
 /// Continues the UDP flow of a client's datagram, given its entry. Returns false and removes the flow if it was idle, if
 /// its node has left, or if its node never replied and is known to be unreachable.
 #[inline(always)]
-pub fn resume(relays: &impl Relays, ends: &Ends, relay: &Relay, has_node_left: bool, now: u32) -> bool {
+pub fn resume(relays: &impl Relays, tuple: &FlowTuple, relay: &Relay, has_node_left: bool, now: u32) -> bool {
     let is_refused =
-        relay.flags & Relay::REPLIED == 0 && is_silent(relays.unreachable_since(relay.backend as Index), now);
+        relay.flags & Relay::REPLIED == 0 && is_in_backoff(relays.unreachable_since(relay.backend as Index), now);
     if has_node_left || is_refused || is_older(relay.seen, IDLE, now) {
-        relays.remove_relay(RelayTable::Transient, &relay.ends.reversed());
-        relays.remove_relay(RelayTable::Transient, ends);
+        relays.remove_relay(RelayTable::Transient, &relay.tuple.reversed());
+        relays.remove_relay(RelayTable::Transient, tuple);
         return false;
     }
 
     // Without this, the port of a flow that gets no replies would be given to another client.
     if is_older(relay.seen, REFRESH_INTERVAL, now) {
-        update_both_directions(relays, ends, relay, now, relay.flags);
+        update_both_directions(relays, tuple, relay, now, relay.flags);
     }
     true
 }
@@ -170,51 +170,51 @@ pub fn open<'a, R: Relays>(
     node: &Backend,
     now: u32,
 ) -> Option<&'a Relay> {
-    let ends = packet.ends();
+    let tuple = packet.tuple();
     if packet.is_tcp()
-        && let Some(relay) = relays.relay(RelayTable::Established, &ends)
+        && let Some(relay) = relays.relay(RelayTable::Established, &tuple)
     {
         // The client is reusing its port without having closed the previous connection.
-        move_connection(relays, [RelayTable::Established, RelayTable::Transient], &ends, relay, now, CLOSED);
+        move_connection(relays, [RelayTable::Established, RelayTable::Transient], &tuple, relay, now, CLOSED);
     }
 
-    if let Some(relay) = relays.relay(RelayTable::Transient, &ends)
-        && relay.ends.destination.is(&node.endpoint.address)
+    if let Some(relay) = relays.relay(RelayTable::Transient, &tuple)
+        && relay.tuple.destination.is(&node.endpoint.address)
     {
         let awaits_reply = relay.flags & Relay::REPLIED == 0;
         let age = now.wrapping_sub(relay.seen);
         if relay.flags & Relay::FINISHED != 0 || awaits_reply && age >= PORT_REUSE_DELAY {
-            update_both_directions(relays, &ends, relay, now, 0);
+            update_both_directions(relays, &tuple, relay, now, 0);
         } else if packet.is_tcp() && awaits_reply && age > REPLY_TIMEOUT {
             relays.mark_unreachable(index, now);
-            relays.remove_relay(RelayTable::Transient, &relay.ends.reversed());
-            relays.remove_relay(RelayTable::Transient, &ends);
+            relays.remove_relay(RelayTable::Transient, &relay.tuple.reversed());
+            relays.remove_relay(RelayTable::Transient, &tuple);
             return None;
         }
         return Some(relay);
     }
 
-    if is_silent(relays.unreachable_since(index), now) {
+    if is_in_backoff(relays.unreachable_since(index), now) {
         return None;
     }
-    if allocate_port(relays, packet, index, node, now) { relays.relay(RelayTable::Transient, &ends) } else { None }
+    if allocate_port(relays, packet, index, node, now) { relays.relay(RelayTable::Transient, &tuple) } else { None }
 }
 
 /// Allocates a source port for a new connection, and records both directions.
 #[inline(always)]
 fn allocate_port(relays: &impl Relays, packet: &Packet, index: Index, node: &Backend, now: u32) -> bool {
-    let ends = packet.ends();
-    let hash = hash::address(&ends.source, u64::from(ends.source_port) | u64::from(ends.port.port) << 16) as u32;
+    let tuple = packet.tuple();
+    let hash = hash::address(&tuple.source, u64::from(tuple.source_port) | u64::from(tuple.port.port) << 16) as u32;
 
     // This is the tuple that replies will have.
-    let mut reverse = Ends {
+    let mut reverse = FlowTuple {
         source: node.endpoint.address.load(),
-        destination: node.front.address.load(),
+        destination: node.frontend.address.load(),
         source_port: u32::from(packet.port.port),
         port: packet.port,
     };
     let mut relay =
-        Relay { ends: ends.reversed(), device: packet.device, backend: u32::from(index), seen: now, flags: 0 };
+        Relay { tuple: tuple.reversed(), device: packet.device, backend: u32::from(index), seen: now, flags: 0 };
 
     for attempt in 0..PORT_ATTEMPTS {
         // The step is odd, so that each attempt tries a different port.
@@ -228,15 +228,15 @@ fn allocate_port(relays: &impl Relays, packet: &Packet, index: Index, node: &Bac
             if now.wrapping_sub(old.seen) < PORT_REUSE_DELAY {
                 continue;
             }
-            relays.remove_relay(RelayTable::Transient, &old.ends.reversed());
+            relays.remove_relay(RelayTable::Transient, &old.tuple.reversed());
             relays.remove_relay(RelayTable::Transient, &reverse);
         }
 
         // Another processor may have taken the port in the meantime.
         if relays.set_relay(RelayTable::Transient, &reverse, &relay, true) {
-            relay.ends = reverse.reversed();
+            relay.tuple = reverse.reversed();
             relay.device = node.device;
-            return relays.set_relay(RelayTable::Transient, &ends, &relay, false);
+            return relays.set_relay(RelayTable::Transient, &tuple, &relay, false);
         }
     }
     false
@@ -244,9 +244,9 @@ fn allocate_port(relays: &impl Relays, packet: &Packet, index: Index, node: &Bac
 
 /// Updates the time and the flags of a transient connection, for both directions.
 #[inline(always)]
-fn update_both_directions(relays: &impl Relays, ends: &Ends, relay: &Relay, now: u32, flags: u32) {
-    relays.update_state(RelayTable::Transient, &relay.ends.reversed(), now, flags);
-    relays.update_state(RelayTable::Transient, ends, now, flags);
+fn update_both_directions(relays: &impl Relays, tuple: &FlowTuple, relay: &Relay, now: u32, flags: u32) {
+    relays.update_state(RelayTable::Transient, &relay.tuple.reversed(), now, flags);
+    relays.update_state(RelayTable::Transient, tuple, now, flags);
 }
 
 /// Moves both directions of a connection to another table. If that table is full, the connection stays where it is.
@@ -254,44 +254,44 @@ fn update_both_directions(relays: &impl Relays, ends: &Ends, relay: &Relay, now:
 fn move_connection<'a, R: Relays>(
     relays: &'a R,
     [from, to]: [RelayTable; 2],
-    ends: &Ends,
+    tuple: &FlowTuple,
     relay: &'a Relay,
     now: u32,
     flags: u32,
 ) -> Option<&'a Relay> {
-    let opposite = relay.ends.reversed();
+    let opposite = relay.tuple.reversed();
     let has_capacity = match relays.relay(from, &opposite) {
         Some(reverse) => relays.set_relay(to, &opposite, reverse, false),
         None => true,
     };
-    if !has_capacity || !relays.set_relay(to, ends, relay, false) {
+    if !has_capacity || !relays.set_relay(to, tuple, relay, false) {
         relays.remove_relay(to, &opposite);
         relays.update_state(from, &opposite, now, flags);
-        relays.update_state(from, ends, now, flags);
+        relays.update_state(from, tuple, now, flags);
         return Some(relay);
     }
 
     relays.update_state(to, &opposite, now, flags);
-    relays.update_state(to, ends, now, flags);
+    relays.update_state(to, tuple, now, flags);
     relays.remove_relay(from, &opposite);
-    relays.remove_relay(from, ends);
-    relays.relay(to, ends)
+    relays.remove_relay(from, tuple);
+    relays.relay(to, tuple)
 }
 
 /// Continues an established connection, and records that it is in use.
 #[inline(always)]
 fn continue_established<'a, R: Relays>(
     relays: &'a R,
-    ends: &Ends,
+    tuple: &FlowTuple,
     relay: &'a Relay,
     packet: &Packet,
     now: u32,
 ) -> Option<&'a Relay> {
     if packet.closes_connection() {
-        return close(relays, ends, relay, packet, now);
+        return close(relays, tuple, relay, packet, now);
     }
     if is_older(relay.seen, REFRESH_INTERVAL, now) {
-        relays.update_state(RelayTable::Established, ends, now, relay.flags);
+        relays.update_state(RelayTable::Established, tuple, now, relay.flags);
     }
     Some(relay)
 }
@@ -299,22 +299,28 @@ fn continue_established<'a, R: Relays>(
 /// Handles a FIN or a reset. After a FIN from both sides or a reset, the connection moves to the transient table, which
 /// still routes any late packets.
 #[inline(always)]
-fn close<'a, R: Relays>(relays: &'a R, ends: &Ends, relay: &'a Relay, packet: &Packet, now: u32) -> Option<&'a Relay> {
-    let opposite = relays.relay(RelayTable::Established, &relay.ends.reversed());
+fn close<'a, R: Relays>(
+    relays: &'a R,
+    tuple: &FlowTuple,
+    relay: &'a Relay,
+    packet: &Packet,
+    now: u32,
+) -> Option<&'a Relay> {
+    let opposite = relays.relay(RelayTable::Established, &relay.tuple.reversed());
     if packet.is_reset() || opposite.is_some_and(|opposite| opposite.flags & Relay::FINISHED != 0) {
-        return move_connection(relays, [RelayTable::Established, RelayTable::Transient], ends, relay, now, CLOSED);
+        return move_connection(relays, [RelayTable::Established, RelayTable::Transient], tuple, relay, now, CLOSED);
     }
-    relays.update_state(RelayTable::Established, ends, now, CLOSED);
+    relays.update_state(RelayTable::Established, tuple, now, CLOSED);
     Some(relay)
 }
 
 /// Removes both directions of a connection.
 #[inline(always)]
-pub fn forget(relays: &impl Relays, ends: &Ends) {
+pub fn forget(relays: &impl Relays, tuple: &FlowTuple) {
     for table in [RelayTable::Established, RelayTable::Transient] {
-        if let Some(opposite) = relays.relay(table, ends).map(|relay| relay.ends.reversed()) {
+        if let Some(opposite) = relays.relay(table, tuple).map(|relay| relay.tuple.reversed()) {
             relays.remove_relay(table, &opposite);
-            relays.remove_relay(table, ends);
+            relays.remove_relay(table, tuple);
         }
     }
 }
@@ -340,18 +346,18 @@ mod tests {
     };
     use crate::maglev::Index;
     use crate::packet::Packet;
-    use crate::{Address, Backend, Endpoint, Ends, Family, Front, Port, Protocol, Relay};
+    use crate::{Address, Backend, Endpoint, Family, FlowTuple, Frontend, Port, Protocol, Relay};
 
     #[derive(Default)]
     struct FakeMaps {
-        established: RefCell<BTreeMap<Ends, &'static Relay>>,
-        transient: RefCell<BTreeMap<Ends, &'static Relay>>,
+        established: RefCell<BTreeMap<FlowTuple, &'static Relay>>,
+        transient: RefCell<BTreeMap<FlowTuple, &'static Relay>>,
         unreachable: RefCell<BTreeMap<Index, u32>>,
         established_max: Cell<Option<usize>>,
     }
 
     impl FakeMaps {
-        fn table(&self, table: RelayTable) -> &RefCell<BTreeMap<Ends, &'static Relay>> {
+        fn table(&self, table: RelayTable) -> &RefCell<BTreeMap<FlowTuple, &'static Relay>> {
             match table {
                 RelayTable::Established => &self.established,
                 RelayTable::Transient => &self.transient,
@@ -360,27 +366,27 @@ mod tests {
     }
 
     impl Relays for FakeMaps {
-        fn relay(&self, table: RelayTable, ends: &Ends) -> Option<&Relay> {
-            self.table(table).borrow().get(ends).copied()
+        fn relay(&self, table: RelayTable, tuple: &FlowTuple) -> Option<&Relay> {
+            self.table(table).borrow().get(tuple).copied()
         }
-        fn set_relay(&self, table: RelayTable, ends: &Ends, relay: &Relay, is_new: bool) -> bool {
+        fn set_relay(&self, table: RelayTable, tuple: &FlowTuple, relay: &Relay, is_new: bool) -> bool {
             let is_full =
                 table == RelayTable::Established && self.established_max.get() == Some(self.established.borrow().len());
             let mut table = self.table(table).borrow_mut();
-            if is_full || is_new && table.contains_key(ends) {
+            if is_full || is_new && table.contains_key(tuple) {
                 return false;
             }
             // As in the kernel, a replaced entry stays readable until its reader has finished.
-            table.insert(*ends, Box::leak(Box::new(*relay)));
+            table.insert(*tuple, Box::leak(Box::new(*relay)));
             true
         }
-        fn update_state(&self, table: RelayTable, ends: &Ends, seen: u32, flags: u32) {
-            if let Some(relay) = self.table(table).borrow_mut().get_mut(ends) {
+        fn update_state(&self, table: RelayTable, tuple: &FlowTuple, seen: u32, flags: u32) {
+            if let Some(relay) = self.table(table).borrow_mut().get_mut(tuple) {
                 *relay = Box::leak(Box::new(Relay { seen, flags, ..**relay }));
             }
         }
-        fn remove_relay(&self, table: RelayTable, ends: &Ends) {
-            self.table(table).borrow_mut().remove(ends);
+        fn remove_relay(&self, table: RelayTable, tuple: &FlowTuple) {
+            self.table(table).borrow_mut().remove(tuple);
         }
         fn unreachable_since(&self, backend: Index) -> u32 {
             self.unreachable.borrow().get(&backend).copied().unwrap_or(0)
@@ -398,7 +404,7 @@ mod tests {
         let port = Port::new(5432, Protocol::Tcp, Family::V4);
         Backend {
             endpoint: Endpoint { address: Address::v4(u32::from(index)), port },
-            front: Front { address: Address::v4(99), ..Front::default() },
+            frontend: Frontend { address: Address::v4(99), ..Frontend::default() },
             device: 3,
             ..Backend::default()
         }
@@ -417,14 +423,14 @@ mod tests {
 
     /// The reply to a relayed packet.
     fn reply(relay: &Relay, tcp: u16) -> Packet {
-        Packet { tcp: 5 << 12 | tcp, device: 3, ..packet(0, 0).with(&relay.ends.reversed()) }
+        Packet { tcp: 5 << 12 | tcp, device: 3, ..packet(0, 0).with(&relay.tuple.reversed()) }
     }
 
     /// The client connects, and the node replies.
     fn connect(maps: &FakeMaps, client: u16, to: Index, now: u32) -> Relay {
         let relay = *open(maps, &packet(client, SYN), to, &node(to), now).unwrap();
         let inbound = route_reply(maps, &reply(&relay, SYN | ACK), || now).unwrap();
-        assert_eq!(inbound.ends, packet(client, 0).ends().reversed());
+        assert_eq!(inbound.tuple, packet(client, 0).tuple().reversed());
         relay
     }
 
@@ -456,9 +462,9 @@ mod tests {
                 match event {
                     Event::Connect(client, to) if !connections.contains_key(&client) => {
                         let relay = connect(&maps, client, to, now);
-                        prop_assert!(relay.ends.destination.is(&node(to).endpoint.address));
+                        prop_assert!(relay.tuple.destination.is(&node(to).endpoint.address));
                         let next_segment = route_segment(&maps, &packet(client, ACK), || now).unwrap();
-                        prop_assert_eq!(next_segment.ends, relay.ends);
+                        prop_assert_eq!(next_segment.tuple, relay.tuple);
                         connections.insert(client, relay);
                     }
                     Event::Close(client, is_client, flag_index) => {
@@ -479,10 +485,10 @@ mod tests {
                 }
 
                 for (client, relay) in &connections {
-                    let outbound = route_segment(&maps, &packet(*client, ACK), || now).map(|relay| relay.ends);
-                    prop_assert_eq!(outbound, Some(relay.ends));
-                    let inbound = route_reply(&maps, &reply(relay, ACK), || now).map(|relay| relay.ends);
-                    prop_assert_eq!(inbound, Some(packet(*client, 0).ends().reversed()));
+                    let outbound = route_segment(&maps, &packet(*client, ACK), || now).map(|relay| relay.tuple);
+                    prop_assert_eq!(outbound, Some(relay.tuple));
+                    let inbound = route_reply(&maps, &reply(relay, ACK), || now).map(|relay| relay.tuple);
+                    prop_assert_eq!(inbound, Some(packet(*client, 0).tuple().reversed()));
                 }
             }
 
@@ -513,7 +519,7 @@ mod tests {
             let relay = connect(&maps, 1, 1, 1);
             for (established_max, entries) in [(Some(capacity), 0), (None, 2)] {
                 maps.established_max.set(established_max);
-                assert_eq!(route_segment(&maps, &packet(1, ACK), || 2).unwrap().ends, relay.ends);
+                assert_eq!(route_segment(&maps, &packet(1, ACK), || 2).unwrap().tuple, relay.tuple);
                 assert!(route_reply(&maps, &reply(&relay, ACK), || 2).is_some());
                 assert_eq!(maps.established.borrow().len(), entries);
             }
@@ -536,8 +542,8 @@ mod tests {
     }
 
     fn resumes(maps: &FakeMaps, client: u16, has_node_left: bool, now: u32) -> bool {
-        let ends = datagram(client).ends();
-        resume(maps, &ends, maps.relay(RelayTable::Transient, &ends).unwrap(), has_node_left, now)
+        let tuple = datagram(client).tuple();
+        resume(maps, &tuple, maps.relay(RelayTable::Transient, &tuple).unwrap(), has_node_left, now)
     }
 
     #[test]
@@ -571,6 +577,6 @@ mod tests {
         let served = (2..60_000).filter(|client| accepts_syn(&maps, *client, 1)).count();
         assert!((15_000..16_384).contains(&served), "{served}");
         assert!((2..100).all(|client| accepts_syn(&maps, client, 2 * PORT_REUSE_DELAY)));
-        assert_eq!(route_segment(&maps, &packet(1, ACK), || 2 * PORT_REUSE_DELAY).unwrap().ends, old.ends);
+        assert_eq!(route_segment(&maps, &packet(1, ACK), || 2 * PORT_REUSE_DELAY).unwrap().tuple, old.tuple);
     }
 }

@@ -7,7 +7,7 @@
 use crate::decide::{self, Packet, Tables};
 use crate::maglev::Index;
 use crate::relay::{self, REFRESH_INTERVAL};
-use crate::{Backend, Endpoint, Ends, Front, Plain, Port, Relay, Service};
+use crate::{Backend, Endpoint, FlowTuple, Frontend, Plain, Port, Relay, Service};
 
 /// The entries of the array of [`LocalPort`]s, which is indexed by the port in network order.
 pub const PORTS_MAX: u32 = 65_536;
@@ -48,7 +48,7 @@ impl LocalPort {
 pub trait Shortcuts: Tables {
     fn local_port(&self, port: u16) -> LocalPort;
     /// The entry in the [established](relay::RelayTable::Established) table.
-    fn established(&self, ends: Ends) -> Option<&Relay>;
+    fn established(&self, tuple: FlowTuple) -> Option<&Relay>;
 }
 
 /// The route of a packet from an external device.
@@ -77,7 +77,7 @@ fn may_be_reply(tables: &impl Tables, packet: &Packet) -> bool {
 /// Whether the port has a limit that applies to established connections.
 #[inline(always)]
 fn has_limits(service: &Service) -> bool {
-    service.flags & Service::RESTRICTED != 0 || service.packet_gap != 0
+    service.flags & Service::RESTRICTED != 0 || service.packet_interval != 0
 }
 
 /// `None` requires the general path. `enforces_limits` is false if an earlier program has enforced them.
@@ -100,7 +100,7 @@ pub fn route<'a>(
         client_service = Some(service);
     }
 
-    let relay = tables.established(packet.ends())?;
+    let relay = tables.established(packet.tuple())?;
     // The general path records that the connection is in use.
     if relay::is_older(relay.seen, REFRESH_INTERVAL, now()) {
         None
@@ -124,7 +124,7 @@ pub fn container<'a>(tables: &'a impl Tables, port: LocalPort, packet: &Packet) 
 
     // The comparison of frontends also excludes other nodes and other destinations than this node.
     let backend = tables.backend(slot.current())?;
-    if backend.service == service.index && decide::is_for_frontend(&backend.front, packet) {
+    if backend.service == service.index && decide::is_for_frontend(&backend.frontend, packet) {
         Some(backend)
     } else {
         None
@@ -133,20 +133,20 @@ pub fn container<'a>(tables: &'a impl Tables, port: LocalPort, packet: &Packet) 
 
 /// The default frontend of a backend, if that backend is the container that sent this reply.
 #[inline(always)]
-pub fn sender_frontend<'a>(tables: &'a impl Tables, index: Index, reply: &Packet) -> Option<&'a Front> {
+pub fn sender_frontend<'a>(tables: &'a impl Tables, index: Index, reply: &Packet) -> Option<&'a Frontend> {
     let backend = tables.backend(index)?;
     let Endpoint { address, port } = &backend.endpoint;
     let is_sender = address.is(&reply.source)
         && port.port == reply.source_port
         && port.protocol == reply.port.protocol
         && !backend.is_node();
-    if is_sender { Some(&backend.front) } else { None }
+    if is_sender { Some(&backend.frontend) } else { None }
 }
 
 /// The index for [`sender_frontend`], from the ring of the frontend's port. It may be unknown while slots are moving.
 #[inline(always)]
-pub fn find_sender(tables: &impl Tables, reply: &Packet, front: &Front) -> Option<Index> {
-    let request = Packet { source: reply.destination, source_port: reply.port.port, port: front.port, ..*reply };
+pub fn find_sender(tables: &impl Tables, reply: &Packet, frontend: &Frontend) -> Option<Index> {
+    let request = Packet { source: reply.destination, source_port: reply.port.port, port: frontend.port, ..*reply };
     let index = decide::slot(tables, tables.service(&request.port)?, &request).anchor();
     sender_frontend(tables, index, reply).map(|_| index)
 }

@@ -33,7 +33,7 @@ fn read(bytes: &[u8], size: usize) -> (Vec<Frame>, Result<(), FrameError>) {
         }
     }
 
-    assert_eq!(frames.iter().map(encoded_length).sum::<usize>() + decoder.held(), bytes.len());
+    assert_eq!(frames.iter().map(encoded_length).sum::<usize>() + decoder.buffered_bytes(), bytes.len());
     (frames, decoder.end())
 }
 

@@ -54,7 +54,7 @@ pub struct Server {
     pub proxy: Vec<SocketAddr>,
     pub data: PathBuf,
     /// The bootstrap credentials, until they have been shown to the operator once.
-    pub founded: Option<BootstrapInfo>,
+    pub bootstrap_info: Option<BootstrapInfo>,
     /// The local address of the control plane, if this node has one.
     control_address: Option<SocketAddr>,
     dataplane: DataPlane,
@@ -78,7 +78,7 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
     log::init_for_server(args.log_format, Level::INFO);
     block_on(async {
         let mut server = Box::pin(Server::start(args)).await?;
-        if let Some(bootstrap_info) = server.founded.take() {
+        if let Some(bootstrap_info) = server.bootstrap_info.take() {
             introduce(&server, &bootstrap_info, output);
         }
 
@@ -105,7 +105,7 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
             }
         };
         let outcome = tokio::select! {
-            result = server.until_told() => result.map(|()| None),
+            result = server.wait_for_stop() => result.map(|()| None),
             successor = handover_request => successor.map(Some).map_err(|error| Failure::from_error(Exit::General, &error)),
         };
 
@@ -142,12 +142,12 @@ impl Server {
     }
 
     /// Waits for a stop signal or a fatal error.
-    pub async fn until_told(&mut self) -> Result<(), Failure> {
+    pub async fn wait_for_stop(&mut self) -> Result<(), Failure> {
         let to_failure = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
         let mut signals = Signals::install();
 
         tokio::select! {
-            () = signals.told() => Ok(()),
+            () = signals.recv() => Ok(()),
             result = &mut self.control => result.map_err(|panicked| to_failure(&panicked))?,
             error = self.agent.ended() => Err(to_failure(&error)),
         }

@@ -23,7 +23,7 @@ use orca_tests::pebble::{self, Pebble};
 use rustls::ClientConfig;
 use serde_json::Value;
 
-use crate::support::{Cluster, Ran, Running, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
+use crate::support::{Cluster, CommandOutput, Running, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
 
 const NODES: [u8; 3] = [1, 2, 3];
 const PROJECT: &str = "/root/shop";
@@ -203,10 +203,10 @@ impl Shop {
         self.machines.write(1, &format!("{PROJECT}/probe.wasm"), include_bytes!("../fixtures/probe.wasm"));
         let mut set_secret = self.machines.machine(1).command("orca").unwrap();
         set_secret.args(["secrets", "set", "DB_PASSWORD", "--project", "shop"]);
-        Running::start(set_secret, b"acceptance-password").end().succeeded();
+        Running::start(set_secret, b"acceptance-password").wait().succeeded();
         let mut set_secret = self.machines.machine(1).command("orca").unwrap();
         set_secret.args(["secrets", "set", "TSIG_KEY", "--settings"]);
-        Running::start(set_secret, knot::KEY.as_bytes()).end().succeeded();
+        Running::start(set_secret, knot::KEY.as_bytes()).wait().succeeded();
         self.deploy(1);
         self.machines.wait_for_paths("vxlan", "");
 
@@ -219,7 +219,7 @@ impl Shop {
             });
         }
 
-        self.orca(&["status"]).succeeded().prints(&[&format!("https://{SHOP}")]);
+        self.orca(&["status"]).succeeded().assert_stdout_contains(&[&format!("https://{SHOP}")]);
         let nodes: BTreeSet<String> =
             self.replicas_of("web").iter().map(|replica| replica["node"].to_string()).collect();
         assert_eq!(nodes.len(), 3, "the application reaches `db` from every node");
@@ -305,7 +305,7 @@ impl Shop {
     }
 
     #[track_caller]
-    fn orca(&self, arguments: &[&str]) -> Ran {
+    fn orca(&self, arguments: &[&str]) -> CommandOutput {
         self.machines.orca(1, arguments)
     }
 

@@ -36,7 +36,7 @@ fn install(prefix: &Path) -> PathBuf {
         "--prefix",
     ]);
     command.arg(prefix).env("PATH", format!("{}:{}", prefix.display(), std::env::var("PATH").unwrap()));
-    Running::start(command, b"").end().succeeded();
+    Running::start(command, b"").wait().succeeded();
     prefix.join("bin/orca")
 }
 

@@ -117,13 +117,13 @@ fn a_client_that_stops_waiting_reports_whether_the_work_continues() {
     let slow = node.name("slow");
     let command = start_until_first_byte(&node, &["run", &web, "--", "bytes", "1", "600000"]);
     signal(command.id(), "TERM");
-    let output = command.end();
+    let output = command.wait();
     assert!(output.code == 130 && output.stderr.contains("the command is being stopped"), "{output}");
     wait_until("the command to stop", WAIT_TIMEOUT, || has_finished(&node, "web", 1));
 
     let job = start_until_first_byte(&node, &["job", "run", &slow]);
     signal(job.id(), "TERM");
-    let output = job.end();
+    let output = job.wait();
     assert!(output.code == 9 && output.stderr.contains("the job continues"), "{output}");
     assert!(!has_finished(&node, "slow", 1));
 

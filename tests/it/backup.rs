@@ -11,8 +11,8 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::support::{
-    Load, Node, Ran, Rates, Running, WAIT_TIMEOUT, container, container_ids, docker, orca_binary, requires_docker,
-    wait_until,
+    CommandOutput, Load, Node, Rates, Running, WAIT_TIMEOUT, container, container_ids, docker, orca_binary,
+    requires_docker, wait_until,
 };
 
 const VOLUME: &str = "[[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
@@ -38,12 +38,12 @@ impl BackupFixture {
         docker(&["volume", "inspect", "--format", "{{.Mountpoint}}", &name]).trim().into()
     }
 
-    fn restic(&self, arguments: &[&str]) -> Ran {
+    fn restic(&self, arguments: &[&str]) -> CommandOutput {
         let key = self.node.orca(&["backup", "key"]).succeeded();
         let mut command = Command::new("restic");
         command.args(["--no-cache", "--repo"]).arg(&self.repository).args(arguments);
         command.env("RESTIC_PASSWORD", key.stdout.trim()).env("HOME", self.node.directory());
-        Running::start(command, b"").end()
+        Running::start(command, b"").wait()
     }
 
     fn corrupt_repository(&self) {
@@ -94,18 +94,18 @@ fn orca_and_restic_restore_a_volume_and_a_corrupt_repository_is_never_restored()
     fs::write(volume.join("later"), "").unwrap();
     node.orca(&["backup", "restore", &web, "-y"]).succeeded();
     assert_same_files(&by_restic.join(node.project()).join("data"), &volume);
-    node.orca(&["status", &web]).succeeded().prints(&["copied after the service's backup command"]);
+    node.orca(&["status", &web]).succeeded().assert_stdout_contains(&["copied after the service's backup command"]);
 
     let before = node.status("web")["replicas"].clone();
     fixture.corrupt_repository();
     fs::write(volume.join("later"), "what is there now").unwrap();
-    node.orca(&["backup", "restore", &web, "-y"]).exited(1).says(&["nothing was changed"]);
+    node.orca(&["backup", "restore", &web, "-y"]).exited(1).assert_stderr_contains(&["nothing was changed"]);
     assert_eq!(fs::read_to_string(volume.join("later")).unwrap(), "what is there now");
     assert_eq!(node.status("web")["replicas"][0]["id"], before[0]["id"], "the failed restore stopped no replica");
 
     node.orca(&["backup", "drill"]).exited(1);
-    node.orca(&["backup", "list"]).succeeded().prints(&["cannot be restored"]);
-    node.orca(&["status", &web]).succeeded().prints(&["cannot be restored"]);
+    node.orca(&["backup", "list"]).succeeded().assert_stdout_contains(&["cannot be restored"]);
+    node.orca(&["status", &web]).succeeded().assert_stdout_contains(&["cannot be restored"]);
     node.orca(&["events", &web]).succeeded();
 }
 
@@ -116,10 +116,10 @@ fn backup_status_and_failures_are_reported() {
     let node = &fixture.node;
     let web = node.name("web");
     node.deploy(&container("web", "1", VOLUME)).succeeded();
-    node.orca(&["status", &web]).succeeded().prints(&["never backed up"]);
+    node.orca(&["status", &web]).succeeded().assert_stdout_contains(&["never backed up"]);
     fs::write(fixture.volume().join("file"), "text").unwrap();
     back_up_frozen(node, &web);
-    node.orca(&["backup", "drill"]).succeeded().prints(&["restorable as of"]);
+    node.orca(&["backup", "drill"]).succeeded().assert_stdout_contains(&["restorable as of"]);
     let listed = node.json(&["backup", "list"]);
     let volume: &Value = &listed["volumes"][0];
     assert!(!volume["snapshots"].as_array().unwrap().is_empty(), "{listed}");
@@ -127,15 +127,19 @@ fn backup_status_and_failures_are_reported() {
 
     node.orca(&["stop", &web]).succeeded();
     node.orca(&["backup", "create"]).succeeded();
-    node.orca(&["backup", "restore", &web, "-y", "--snapshot", "ffffffff"]).exited(5).says(&["no backup ffffffff"]);
-    node.orca(&["backup", "restore", &web, "-y", "--snapshot", "latest"]).exited(2).says(&["`latest` is not"]);
+    node.orca(&["backup", "restore", &web, "-y", "--snapshot", "ffffffff"])
+        .exited(5)
+        .assert_stderr_contains(&["no backup ffffffff"]);
+    node.orca(&["backup", "restore", &web, "-y", "--snapshot", "latest"])
+        .exited(2)
+        .assert_stderr_contains(&["`latest` is not"]);
 
     // An unmounted disk leaves an empty mount point.
     fs::rename(&fixture.repository, node.directory().join("elsewhere")).unwrap();
     fs::create_dir(&fixture.repository).unwrap();
-    node.orca(&["backup", "create"]).exited(1).prints(&["check that its disk is mounted"]);
-    node.orca(&["status"]).succeeded().prints(&["backups are failing for 1 volume"]);
-    node.orca(&["why", &web]).succeeded().prints(&["check that its disk is mounted"]);
+    node.orca(&["backup", "create"]).exited(1).assert_stdout_contains(&["check that its disk is mounted"]);
+    node.orca(&["status"]).succeeded().assert_stdout_contains(&["backups are failing for 1 volume"]);
+    node.orca(&["why", &web]).succeeded().assert_stdout_contains(&["check that its disk is mounted"]);
 }
 
 /// On a busy machine, a copy may outlast the pause of the service. It is then reported as a copy of a volume in use.
@@ -228,6 +232,6 @@ fn the_guard_of_a_killed_server_resumes_the_paused_containers() {
     guard.args(["--resume-containers", socket, "c"]).arg(&runtime);
 
     // Its standard input is closed, as after the death of its server.
-    Running::start(guard, b"").end().succeeded();
+    Running::start(guard, b"").wait().succeeded();
     assert_eq!(docker(&["inspect", "--format", "{{.State.Paused}}", &id]), "false");
 }

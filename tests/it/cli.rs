@@ -9,8 +9,8 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::support::{
-    Node, Ran, Running, Setup, WAIT_TIMEOUT, container, container_ids, docker, module, orca_binary, probe, request,
-    requires_docker, signal, wait_for, wait_until,
+    CommandOutput, Node, Running, Setup, WAIT_TIMEOUT, container, container_ids, docker, module, orca_binary, probe,
+    request, requires_docker, signal, wait_for, wait_until,
 };
 
 /// An unreachable server must be reported quickly.
@@ -26,8 +26,14 @@ fn bad_files_are_refused_with_every_mistake_and_nothing_is_sent() {
     let bad = "[[service]]\nname = \"web\"\nimage = \"a:1\"\nreplcas = 3\n\n[[service]]\nname = \"Web\"\nimage = \"b\"\nmodule = \"c\"\n";
     let refused = node.deploy(bad).exited(2);
     eprintln!("{refused}");
-    let refused =
-        refused.says(&["nothing was sent", "replcas", "did you mean `replicas`", "^^^^", "service.toml:5", "`W`"]);
+    let refused = refused.assert_stderr_contains(&[
+        "nothing was sent",
+        "replcas",
+        "did you mean `replicas`",
+        "^^^^",
+        "service.toml:5",
+        "`W`",
+    ]);
     let json = node.deploy_with(bad, &["--json"]).exited(2);
     let error: Value = serde_json::from_str(json.stderr.trim()).unwrap_or_else(|error| panic!("{error}: {json}"));
     assert_eq!((&error["schema"], &error["type"]), (&1.into(), &"error".into()));
@@ -50,7 +56,7 @@ fn settings_are_planned_and_deployed_with_the_services_beside_them() {
     let row = "~ cluster.toml";
 
     write_service(&node, &project_directory, "[service.env]\nA = \"${secrets.NOWHERE}\"\n");
-    node.orca(&["deploy", "-f", path]).exited(2).says(&["needs secret NOWHERE"]);
+    node.orca(&["deploy", "-f", path]).exited(2).assert_stderr_contains(&["needs secret NOWHERE"]);
     write_service(&node, &project_directory, "");
     for arguments in [&["plan", "-f", path][..], &["deploy", "--dry-run", "-f", path]] {
         let planned = node.orca(arguments).succeeded();
@@ -58,7 +64,7 @@ fn settings_are_planned_and_deployed_with_the_services_beside_them() {
     }
 
     let index = node.json(&["plan", "-f", path])["index"].to_string();
-    node.orca(&["deploy", "-f", path, "--if-index", &index]).succeeded().says(&[row]);
+    node.orca(&["deploy", "-f", path, "--if-index", &index]).succeeded().assert_stderr_contains(&[row]);
     let again = node.orca(&["deploy", "-f", path]).succeeded();
     assert!(again.stdout.contains("Nothing to change"), "{again}");
 
@@ -101,10 +107,10 @@ fn every_kind_of_failure_has_its_exit_code() {
         &["history", "nothere"],
         &["deploy", "nothere", "-f", changed],
     ] {
-        node.orca(arguments).exited(5).says(&["nothere"]);
+        node.orca(arguments).exited(5).assert_stderr_contains(&["nothere"]);
     }
 
-    node.orca(&["deploy", "-f", changed, "--if-index", "1"]).exited(6).says(&["1"]);
+    node.orca(&["deploy", "-f", changed, "--if-index", "1"]).exited(6).assert_stderr_contains(&["1"]);
     node.orca(&["promote", &web]).exited(6);
     let index = node.json(&["plan", "-f", changed])["index"].to_string();
     node.orca(&["deploy", "-f", changed, "--if-index", &index]).succeeded();
@@ -131,9 +137,9 @@ fn every_kind_of_failure_has_its_exit_code() {
     node.terminate();
     let down = node.orca(&["status"]).exited(10);
     eprintln!("{down}");
-    assert!(down.took < UNREACHABLE_MAX, "{down}");
+    assert!(down.elapsed < UNREACHABLE_MAX, "{down}");
 
-    down.says(&[&node.control().to_string(), "orca server"]);
+    down.assert_stderr_contains(&[&node.control().to_string(), "orca server"]);
     node.orca(&["deploy", "-f", changed]).exited(10);
     node.orca(&["--context", "nowhere", "status"]).exited(5);
     node.orca(&["version"]).succeeded();
@@ -145,10 +151,10 @@ fn create_token(node: &Node, arguments: &[&str]) -> (String, String) {
     (created["id"].as_str().unwrap().to_owned(), created["token"].as_str().unwrap().to_owned())
 }
 
-fn orca_with_token(node: &Node, token: &str, arguments: &[&str]) -> Ran {
+fn orca_with_token(node: &Node, token: &str, arguments: &[&str]) -> CommandOutput {
     let mut command = node.command();
     command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string()).args(arguments);
-    Running::start(command, b"").end()
+    Running::start(command, b"").wait()
 }
 
 #[test]
@@ -158,19 +164,19 @@ fn a_client_that_stops_waiting_reports_that_the_deploy_continues() {
     let slow = "[service.env]\nSTART_DELAY_MS = \"3000\"\n";
     node.deploy_with(&container("web", "1", slow), &["--timeout", "500ms"])
         .exited(9)
-        .says(&["continues in the background"]);
+        .assert_stderr_contains(&["continues in the background"]);
     let deploy = node.start_deploy(&container("web", "1", slow), &[]);
     wait_until("the deploy to attach to the rollout", WAIT_TIMEOUT, || deploy.stderr().contains("web"));
 
     signal(deploy.id(), "INT");
-    deploy.end().exited(9).says(&["continues in the background", "orca rollback"]);
+    deploy.wait().exited(9).assert_stderr_contains(&["continues in the background", "orca rollback"]);
     wait_until("the rollout to finish in the background", WAIT_TIMEOUT, || node.status("web")["state"] == "running");
     assert_eq!(node.history("web")["revisions"].as_array().unwrap().len(), 1);
 
     let follow = node.start_orca(&["logs", "-f", &node.name("web")]);
     wait_until("a line", WAIT_TIMEOUT, || follow.stdout().contains("listening"));
     signal(follow.id(), "INT");
-    follow.end().exited(130);
+    follow.wait().exited(130);
 }
 
 /// Commands without data of their own to print: they refuse to print it as JSON.
@@ -304,7 +310,9 @@ fn every_command_supports_json_output() {
     assert!(missing.is_empty(), "this test does not know {missing:?}");
 
     for arguments in [&["completions", "bash"][..], &["exec", &web, "--", "x"], &["server"]] {
-        node.orca(&[&["--json"], arguments].concat()).exited(2).says(&["this command has no JSON output"]);
+        node.orca(&[&["--json"], arguments].concat())
+            .exited(2)
+            .assert_stderr_contains(&["this command has no JSON output"]);
         let help = node.orca(&[arguments[0], "--help"]).succeeded().stdout;
         assert!(help.contains("--timeout") && !help.contains("--json"), "{help}");
     }
@@ -387,7 +395,7 @@ fn logs_are_read_filtered_and_followed() {
     .0;
     eprintln!("both of {replicas:?} interleaved");
     follow.kill();
-    assert!(!follow.end().stdout.contains("late-one"));
+    assert!(!follow.wait().stdout.contains("late-one"));
 
     let container = node.orca(&["logs", "-t", &node.name("box")]).succeeded().stdout;
     assert!(container.contains("version 1 listening on http://"), "{container}");
@@ -406,13 +414,13 @@ fn read_logs(node: &Node, web: &str, arguments: &[&str]) -> String {
 }
 
 /// Runs a command in its own 91x33 terminal.
-fn in_terminal(node: &Node, arguments: &str) -> Ran {
+fn in_terminal(node: &Node, arguments: &str) -> CommandOutput {
     let command = node.command();
     let mut script = Command::new("script");
     script.env_clear().envs(command.get_envs().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned()))));
     script.current_dir(node.directory()).env("TERM", "xterm").args(["--quiet", "--return", "--command"]);
     script.arg(format!("stty cols 91 rows 33; {} {arguments}", orca_binary().display())).arg("/dev/null");
-    Running::start(script, b"").end()
+    Running::start(script, b"").wait()
 }
 
 #[test]
@@ -442,7 +450,7 @@ fn exec_forwards_input_output_exit_code_and_terminal() {
     let module = node.orca(&["exec", &node.name("wasm"), "--", "sh"]);
     eprintln!("{module}");
     assert_ne!(module.code, 0);
-    module.says(&["module"]);
+    module.assert_stderr_contains(&["module"]);
 
     let exited = in_terminal(&node, &format!("exec {web} -- /orca-test-app exit 5"));
     assert_eq!(exited.code, 5, "{exited}");
@@ -458,7 +466,7 @@ fn exec_forwards_input_output_exit_code_and_terminal() {
     );
 }
 
-fn exec_test_app(node: &Node, web: &str, command: &[&str], input: &str) -> Ran {
+fn exec_test_app(node: &Node, web: &str, command: &[&str], input: &str) -> CommandOutput {
     let all = [&["exec", web, "--", "/orca-test-app"], command].concat();
     node.orca_with_input(&all, input)
 }
@@ -475,7 +483,7 @@ fn an_exec_command_is_stopped_when_its_client_disconnects() {
     let mut client = node.start_orca(&["exec", &web, "--", "/orca-test-app", "sleep", "600000"]);
     wait_until("the command to run", WAIT_TIMEOUT, || is_sleep_running(&ids[0]));
     client.kill();
-    client.end();
+    client.wait();
     wait_until("the command's end", WAIT_TIMEOUT, || !is_sleep_running(&ids[0]));
 }
 
@@ -620,9 +628,9 @@ fn a_server_on_all_addresses_serves_plain_http_only_on_loopback_and_reports_its_
     });
 
     let refused = node.orca(&["server", "--data-dir", data, "--label", "zone"]).exited(2);
-    refused.says(&["`zone` is not a label", "KEY=VALUE"]);
+    refused.assert_stderr_contains(&["`zone` is not a label", "KEY=VALUE"]);
     signal(server.id(), "TERM");
-    server.end().succeeded();
+    server.wait().succeeded();
 }
 
 #[test]
@@ -649,12 +657,12 @@ fn up_starts_a_server_and_deploys_the_example() {
     // A second `up` with the same data directory deploys to the first server, and prints the same URL.
     let server_options = ["--no-follow", "--data-dir", data, "--http", &proxy, "--listen", &control];
     let again = node.orca(&[&["up", hello], &server_options[..]].concat()).succeeded();
-    let again = again.says(&["a server is already running at"]);
+    let again = again.assert_stderr_contains(&["a server is already running at"]);
     assert!(again.stdout.ends_with(&url) && !again.stderr.contains("http://"), "{again}");
 
     // This works at any listen address of the first server.
     let elsewhere = node.orca(&["up", hello, "--no-follow", "--data-dir", data]).succeeded();
-    elsewhere.says(&["a server is already running at", &control]);
+    elsewhere.assert_stderr_contains(&["a server is already running at", &control]);
     // A refused deploy changes nothing, so no secret was created for it.
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm");
     let conflicting = format!(
@@ -666,11 +674,17 @@ fn up_starts_a_server_and_deploys_the_example() {
     let refused = node
         .orca(&[&["up", conflicting.to_str().unwrap(), "--generate-secrets"], &server_options[..]].concat())
         .exited(2);
-    refused.says(&["`/*` is already routed to `hello/web`", "service.toml:5", "^^^^", "needs secret A", "2 problems"]);
+    refused.assert_stderr_contains(&[
+        "`/*` is already routed to `hello/web`",
+        "service.toml:5",
+        "^^^^",
+        "needs secret A",
+        "2 problems",
+    ]);
     assert_eq!(node.json(&["secrets", "list"])["secrets"], Value::Array(Vec::new()));
 
     signal(up.id(), "INT");
-    let output = up.end().succeeded();
+    let output = up.wait().succeeded();
     eprintln!("{output}");
     assert!(!output.stderr.contains("WARN"), "the first lines are for a newcomer: {output}");
 
@@ -688,7 +702,7 @@ fn up_starts_a_server_and_deploys_the_example() {
     assert_eq!(std::fs::read_to_string(&address_file).unwrap().trim(), control);
 
     signal(up.id(), "INT");
-    up.end().succeeded();
+    up.wait().succeeded();
 }
 
 #[test]
@@ -720,8 +734,8 @@ fn commands_act_on_a_whole_project() {
     let restarted = node.json_lines(&["restart", &project]).pop().unwrap();
     assert_eq!((&restarted["outcome"], restarted["services"].as_array().unwrap().len()), (&"done".into(), 2));
 
-    node.orca(&["scale", &project, "2"]).exited(2).says(&["is a whole project", &web]);
-    node.orca(&["rm", &project]).exited(2).says(&["pass -y", &web, &api]);
+    node.orca(&["scale", &project, "2"]).exited(2).assert_stderr_contains(&["is a whole project", &web]);
+    node.orca(&["rm", &project]).exited(2).assert_stderr_contains(&["pass -y", &web, &api]);
     let planned = node.json(&["rm", &project, "--dry-run"]);
     assert_eq!(planned["services"], serde_json::json!([api, web]), "{planned}");
 
@@ -753,7 +767,12 @@ fn settings_that_revoke_access_of_a_running_service_name_it_and_need_confirmatio
     let file = file.to_str().unwrap();
 
     // The error shows the position in the file and the fix.
-    node.orca(&["plan", "-f", file]).exited(4).says(&["cluster does not allow", "^^^^", share, "allow_host"]);
+    node.orca(&["plan", "-f", file]).exited(4).assert_stderr_contains(&[
+        "cluster does not allow",
+        "^^^^",
+        share,
+        "allow_host",
+    ]);
     let settings_path = node.directory().join("cluster.toml");
     let settings = settings_path.to_str().unwrap();
     write_allowed_hosts(&settings_path, &format!("\"{share}\""));
@@ -763,7 +782,7 @@ fn settings_that_revoke_access_of_a_running_service_name_it_and_need_confirmatio
     let planned = node.orca(&["plan", "-f", settings]).succeeded();
     assert!(planned.stderr.contains(&format!("{web} ({share})")), "{planned}");
 
-    node.orca(&["deploy", "-f", settings]).exited(2).says(&[&web, share, "pass -y"]);
+    node.orca(&["deploy", "-f", settings]).exited(2).assert_stderr_contains(&[&web, share, "pass -y"]);
     node.orca(&["deploy", "-f", file]).succeeded();
     node.orca(&["deploy", "-y", "-f", settings]).succeeded();
     assert_eq!(node.status("web")["state"], "running");
@@ -772,7 +791,7 @@ fn settings_that_revoke_access_of_a_running_service_name_it_and_need_confirmatio
     let forbidden = node.write(&container("web", "1", &volume.replace(share, "/etc/shadow")));
     node.orca(&["plan", "-f", forbidden.to_str().unwrap()])
         .exited(2)
-        .says(&["`/etc/shadow` cannot be mounted", "/srv/NAME"]);
+        .assert_stderr_contains(&["`/etc/shadow` cannot be mounted", "/srv/NAME"]);
 }
 
 fn write_allowed_hosts(settings_path: &Path, paths: &str) {
@@ -786,10 +805,12 @@ fn input_meant_for_other_tools_is_refused_with_the_orca_equivalent() {
     std::fs::write(&manifest, "apiVersion: v1\nkind: Service\n").unwrap();
     let manifest = manifest.to_str().unwrap();
     for arguments in [&["deploy", "-f", manifest][..], &["plan", "-f", manifest], &["up", manifest]] {
-        node.orca(arguments).exited(2).says(&["is a Kubernetes manifest (YAML); Orca reads TOML", "orca init web"]);
+        node.orca(arguments)
+            .exited(2)
+            .assert_stderr_contains(&["is a Kubernetes manifest (YAML); Orca reads TOML", "orca init web"]);
     }
 
-    node.orca(&["teardown"]).exited(2).says(&["orca rm PROJECT/"]);
+    node.orca(&["teardown"]).exited(2).assert_stderr_contains(&["orca rm PROJECT/"]);
     let json = node.orca(&["teardown", "--json"]).exited(2);
     let error: Value = serde_json::from_str(json.stderr.trim()).unwrap_or_else(|error| panic!("{error}: {json}"));
     assert_eq!(error["error"]["code"], "input", "{error}");
@@ -816,7 +837,7 @@ fn an_interrupted_up_does_not_claim_that_the_deploy_continues() {
     wait_until("the deploy", UP_MAX, || up.stdout().contains("\"progress\""));
 
     signal(up.id(), "INT");
-    let output = up.end().exited(130);
+    let output = up.wait().exited(130);
     let last = output.json_lines().pop().unwrap();
     assert_eq!((&last["type"], &last["outcome"]), (&"result".into(), &"interrupted".into()), "{output}");
     assert!(!output.stderr.contains("continues in the background"), "{output}");
@@ -834,10 +855,10 @@ fn up_reports_immediately_that_containers_need_docker() {
     let data = data.to_str().unwrap();
     let refused = node.orca(&["up", file, "--data-dir", data, "--http", &proxy, "--listen", &control]).exited(1);
     eprintln!("{refused}");
-    assert!(refused.took < UP_MAX, "{refused}");
+    assert!(refused.elapsed < UP_MAX, "{refused}");
 
     let container = format!("{} is a container", node.name("web"));
-    refused.says(&[
+    refused.assert_stderr_contains(&[
         "no Docker engine is reachable",
         &container,
         "/nonexistent/docker.sock",
@@ -880,13 +901,14 @@ fn a_failed_deploy_fails_again_and_reports_the_root_cause_first() {
     let db = node.name("db");
     let failed = node.deploy(&services).exited(8);
     eprintln!("{failed}");
-    let failed = failed.says(&[&format!("{db}: failed: "), &format!("{api}: failed: "), "exit code 8"]);
+    let failed =
+        failed.assert_stderr_contains(&[&format!("{db}: failed: "), &format!("{api}: failed: "), "exit code 8"]);
     assert!(error_position(&failed, &db) < error_position(&failed, &api), "{failed}");
 
     // Nothing has changed, and nothing serves.
     let again = node.deploy(&services).exited(8);
     eprintln!("{again}");
-    again.says(&[&format!("error: {db} "), &format!("error: {api} ")]);
+    again.assert_stderr_contains(&[&format!("error: {db} "), &format!("error: {api} ")]);
     let result = node.deploy_with(&services, &["--json"]).exited(8).json_lines().pop().unwrap();
     assert_eq!(result["exit_code"], 8, "{result}");
     assert!(result["services"].as_array().unwrap().iter().all(|service| service["error"].is_object()), "{result}");
@@ -897,7 +919,7 @@ fn a_failed_deploy_fails_again_and_reports_the_root_cause_first() {
     assert!(stopped.stdout.contains("The service is stopped"), "{stopped}");
 }
 
-fn error_position(failed: &Ran, name: &str) -> usize {
+fn error_position(failed: &CommandOutput, name: &str) -> usize {
     failed.stderr.find(&format!("error: {name} ")).unwrap_or_else(|| panic!("{name}: {failed}"))
 }
 
@@ -907,13 +929,15 @@ fn logs_of_an_unknown_replica_are_not_found() {
     node.deploy(&probe("web", "")).succeeded();
     for arguments in [&["logs"][..], &["logs", "-f"]] {
         let unknown = format!("{}/r999", node.name("web"));
-        node.orca(&[arguments, &[unknown.as_str()]].concat()).exited(5).says(&["r999", "orca history"]);
+        node.orca(&[arguments, &[unknown.as_str()]].concat())
+            .exited(5)
+            .assert_stderr_contains(&["r999", "orca history"]);
     }
 }
 
 #[test]
 fn an_invalid_context_is_not_saved() {
-    fn add(node: &Node, name: &str, token: &str, extra: &[&str]) -> Ran {
+    fn add(node: &Node, name: &str, token: &str, extra: &[&str]) -> CommandOutput {
         let address = node.control().to_string();
         node.orca_with_input(&[&["context", "add", name, "--address", &address], extra].concat(), token)
     }
@@ -925,15 +949,19 @@ fn an_invalid_context_is_not_saved() {
     let [good, revoked] = [&good, &revoked].map(|created| created["token"].as_str().unwrap());
 
     add(&node, "prod", good, &[]).succeeded();
-    add(&node, "prod", good, &[]).exited(6).says(&["--replace"]);
-    add(&node, "prod", revoked, &["--replace"]).exited(4).says(&["`prod` was not added"]);
-    add(&node, "strange", other.token(), &[]).exited(10).says(&["cannot be trusted", "`strange` was not added"]);
+    add(&node, "prod", good, &[]).exited(6).assert_stderr_contains(&["--replace"]);
+    add(&node, "prod", revoked, &["--replace"]).exited(4).assert_stderr_contains(&["`prod` was not added"]);
+    add(&node, "strange", other.token(), &[])
+        .exited(10)
+        .assert_stderr_contains(&["cannot be trusted", "`strange` was not added"]);
     node.orca(&["status"]).succeeded();
     assert_eq!(list_contexts(&node), "n1 false, prod true");
 
     // A server that is down may come back.
     node.terminate();
-    add(&node, "later", good, &[]).succeeded().says(&["`later` was added, but", "orca context use later"]);
+    add(&node, "later", good, &[])
+        .succeeded()
+        .assert_stderr_contains(&["`later` was added, but", "orca context use later"]);
     assert_eq!(list_contexts(&node), "later false, n1 false, prod true");
 }
 
@@ -956,9 +984,9 @@ fn services_that_are_missing_from_the_files_are_reported_and_kept() {
     let file = node.write(&probe("web", ""));
     let file = file.to_str().unwrap();
     let notice = format!("not in the files, left unchanged: {old} (`orca deploy --prune` removes it)");
-    node.orca(&["plan", "-f", file]).succeeded().says(&[&notice]);
-    node.orca(&["deploy", "-f", file]).succeeded().says(&[&notice]);
-    node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded().says(&[&notice]);
+    node.orca(&["plan", "-f", file]).succeeded().assert_stderr_contains(&[&notice]);
+    node.orca(&["deploy", "-f", file]).succeeded().assert_stderr_contains(&[&notice]);
+    node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded().assert_stderr_contains(&[&notice]);
     let unlisted = serde_json::json!([old]);
     assert_eq!(node.json(&["plan", "-f", file])["unlisted"], unlisted);
     assert_eq!(node.json_lines(&["deploy", "-f", file])[0]["unlisted"], unlisted);

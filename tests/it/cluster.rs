@@ -18,7 +18,7 @@ fn systemd_starts_an_installed_server_and_restarts_it_after_a_kill() {
     assert!(again.stderr.contains("nothing has changed"), "{again}");
 
     let load = Load::start(machines.target(1, "web"), Rates::across_nodes());
-    load.go_on(100);
+    load.wait_for_responses(100);
     let before = running_container_ids(&machines);
     machines.run(1, &["systemctl", "kill", "--signal=KILL", "orca"]).succeeded();
     wait_until("a start after a kill", WAIT_TIMEOUT, || {

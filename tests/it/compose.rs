@@ -96,7 +96,7 @@ owner = "1000"
 
     // A value that looks like a secret is not stored in readable form.
     write_sibling(&file, "app.env", "API_TOKEN=abc\n");
-    node.orca(&deploy).exited(2).says(&["API_TOKEN", "orca secrets import ./app.env"]);
+    node.orca(&deploy).exited(2).assert_stderr_contains(&["API_TOKEN", "orca secrets import ./app.env"]);
 }
 
 fn write_sibling(file: &Path, name: &str, text: &str) {
@@ -175,18 +175,20 @@ fn a_compose_file_is_deployed_with_its_secrets_and_one_confirmation() {
 
     let plan = node.orca(&["plan", "-f", file]).succeeded();
     assert!(!plan.to_string().contains("hidden-value"), "{plan}");
-    node.orca(&["deploy", "-f", file]).exited(2).says(&["confirmation is required", "sysctl:net.core.somaxconn"]);
+    node.orca(&["deploy", "-f", file])
+        .exited(2)
+        .assert_stderr_contains(&["confirmation is required", "sysctl:net.core.somaxconn"]);
     let create = ["token", "create", "ci", "--role", "deployer", "--project", node.project()];
     let mut deployer = node.command();
     deployer.env("ORCA_TOKEN", node.json(&create)["token"].as_str().unwrap());
     deployer.env("ORCA_ADDRESS", node.control().to_string()).args(["deploy", "-y", "--detach", "-f", file]);
-    let refused = Running::start(deployer, b"").end();
+    let refused = Running::start(deployer, b"").wait();
     assert!(refused.code != 0 && refused.stderr.contains("admin"), "{refused}");
     assert!(!is_api_key_stored(&node));
 
     node.orca(&["deploy", "-y", "--detach", "-f", file]).succeeded();
     assert!(is_api_key_stored(&node));
-    node.orca(&["deploy", "--detach", "-f", file]).succeeded().says(&["--update-secrets"]);
+    node.orca(&["deploy", "--detach", "-f", file]).succeeded().assert_stderr_contains(&["--update-secrets"]);
 }
 
 fn is_api_key_stored(node: &Node) -> bool {
@@ -242,7 +244,7 @@ services:
         &format!("{old}:/db"),
         "orca-test/app:1",
     ]);
-    node.orca(&deploy).exited(1).says(&["Copying", "still uses", "docker compose stop"]);
+    node.orca(&deploy).exited(1).assert_stderr_contains(&["Copying", "still uses", "docker compose stop"]);
 
     // The first volume was copied before the second one failed. The next deploy copies both.
     write_project_file(&node, "uploads/photo", "a photo");

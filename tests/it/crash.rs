@@ -42,7 +42,7 @@ fn a_container_that_is_killed_externally_is_restarted_promptly() {
     let before = started_at(&killed);
 
     let load = Load::start(node.target("web"), Rates { web_sockets: 0, ..Rates::default() });
-    load.go_on(100);
+    load.wait_for_responses(100);
     let start_time = Instant::now();
     docker(&["kill", &killed[0]]);
     wait_until("another start", WAIT_TIMEOUT, || {
@@ -51,12 +51,17 @@ fn a_container_that_is_killed_externally_is_restarted_promptly() {
     });
 
     wait_for_ready(&node, "web", 1);
-    load.go_on(200);
+    load.wait_for_responses(200);
     let tally = load.stop();
 
     // The proxy holds requests for a moment when a service has no replica, so that none may fail at all.
-    let slowest =
-        tally.records.iter().filter(|record| record.is_good()).map(|record| record.ended - record.begun).max().unwrap();
+    let slowest = tally
+        .records
+        .iter()
+        .filter(|record| record.is_success())
+        .map(|record| record.ended - record.started)
+        .max()
+        .unwrap();
     let failing = tally.failures().map(|record| record.ended - start_time).max().unwrap_or_default();
     eprintln!("{} failed, the last {failing:.1?} after the kill; the longest wait was {slowest:.1?}", tally.failed());
     assert!(failing < SERVES_AGAIN_MAX && slowest < SERVES_AGAIN_MAX, "{tally}");
@@ -77,7 +82,7 @@ fn restart_under_load(stop_server: impl FnOnce(&mut Node)) {
 
     let started = started_at(&ids);
     let load = Load::start(node.target("web"), Rates::default());
-    load.go_on(300);
+    load.wait_for_responses(300);
 
     let stop_requested_at = Instant::now();
     stop_server(&mut node);
@@ -89,9 +94,9 @@ fn restart_under_load(stop_server: impl FnOnce(&mut Node)) {
     wait_until("health", WAIT_TIMEOUT, || node.is_healthy());
 
     wait_for_ready(&node, "web", 2);
-    load.go_on(400);
+    load.wait_for_responses(400);
     let tally = load.stop();
-    let last_failure = tally.failures().map(|record| record.begun).max().unwrap_or(stop_requested_at);
+    let last_failure = tally.failures().map(|record| record.started).max().unwrap_or(stop_requested_at);
     eprintln!(
         "went in {:?}; listened {:?} after its start and answered {}; no failures {:?} after its start\n{tally}",
         stopped_at - stop_requested_at,
@@ -103,8 +108,8 @@ fn restart_under_load(stop_server: impl FnOnce(&mut Node)) {
     assert_eq!(first_response.status, 200, "the first request that finds the listener is served: {first_response:?}");
 
     // Earlier connections died with the server, and a client notices that only on the next use.
-    let after = tally.records.iter().filter(|record| record.begun > listening_at && record.connected > stopped_at);
-    let bad: Vec<_> = after.filter(|record| !record.is_good()).collect();
+    let after = tally.records.iter().filter(|record| record.started > listening_at && record.connected > stopped_at);
+    let bad: Vec<_> = after.filter(|record| !record.is_success()).collect();
     assert!(bad.is_empty(), "failed although the listener was back: {bad:?}");
 
     wait_until("everything to be adopted", ADOPTED_MAX, || {
@@ -156,14 +161,14 @@ fn a_server_hands_over_to_its_successor_without_losing_a_request() {
 
     let loads = [Load::start(node.target("web"), Rates::default()), Load::start(node.target("wasm"), Rates::plain())];
     for _ in 0..2 {
-        loads.iter().for_each(|load| load.go_on(200));
+        loads.iter().for_each(|load| load.wait_for_responses(200));
         let pid = node.pid();
         let elapsed = node.hand_over();
         assert_ne!(node.pid(), pid);
         eprintln!("the predecessor ended {elapsed:?} after its successor was started");
     }
 
-    loads.iter().for_each(|load| load.go_on(200));
+    loads.iter().for_each(|load| load.wait_for_responses(200));
     for tally in loads.map(Load::stop) {
         eprintln!("{tally}");
         assert_eq!(tally.failed(), 0, "{tally}");
@@ -184,7 +189,7 @@ fn a_replica_is_not_stopped_during_a_request_from_the_predecessor() {
     let slow_request = thread::spawn(move || request(proxy, "GET", "/slow?12000", &[("host", "web.test")], b""));
     wait_until("the request to be in flight", WAIT_TIMEOUT, || node.metric("orca_requests_in_flight", "web") == 1);
 
-    let mut predecessor = node.succeed();
+    let mut predecessor = node.start_successor();
     node.deploy(&container("web", "2", "")).succeeded();
     let response = slow_request.join().unwrap().unwrap_or_else(|error| panic!("the request was cut: {error}"));
     assert_eq!(response.status, 200, "{}", response.body);
@@ -198,7 +203,7 @@ fn a_replica_is_not_stopped_during_a_request_from_the_predecessor() {
 fn start_update_until_draining(node: &Node, load: &Load) -> Running {
     wait_until("slow requests", WAIT_TIMEOUT, || node.metric("orca_requests_in_flight", "web") > 0);
     let deploying = node.start_deploy(&container("web", "2", ""), &[]);
-    wait_until("the new version", WAIT_TIMEOUT, || load.so_far().bodies().contains_key("2"));
+    wait_until("the new version", WAIT_TIMEOUT, || load.snapshot().bodies().contains_key("2"));
     assert!(!node.status("web")["rollout"].is_null(), "the old replica still has requests");
     deploying
 }
@@ -210,11 +215,11 @@ fn a_rollout_that_spans_a_handover_counts_every_request() {
     node.deploy(&container("web", "1", "")).succeeded();
     let load = Load::start(node.target("web"), Rates::default());
     let slow = Load::start(node.target("web").path("/slow?3000"), Rates { keep_alive: 4, close: 0, ..Rates::plain() });
-    load.go_on(100);
+    load.wait_for_responses(100);
     let deploying = start_update_until_draining(&node, &load);
     let elapsed = node.hand_over();
-    deploying.end().succeeded();
-    load.go_on(200);
+    deploying.wait().succeeded();
+    load.wait_for_responses(200);
     let mut tally = load.stop();
     tally.records.extend(slow.stop().records);
     eprintln!("the predecessor ended {elapsed:?} after its successor was started\n{tally}");
@@ -235,10 +240,10 @@ fn a_receipt_is_a_lower_bound_if_the_predecessor_is_killed() {
     let load = Load::start(node.target("web"), Rates::plain());
     let slow = Load::start(node.target("web").path("/slow?10000"), Rates { keep_alive: 4, close: 0, ..Rates::plain() });
     let deploying = start_update_until_draining(&node, &load);
-    let mut predecessor = node.succeed();
+    let mut predecessor = node.start_successor();
     predecessor.kill().unwrap();
     predecessor.wait().unwrap();
-    deploying.end().succeeded();
+    deploying.wait().succeeded();
     drop((load.stop(), slow.stop()));
     let receipt = node.last_receipt("web");
     assert_eq!(receipt["during"]["at_least"], true, "the last counts of the predecessor are lost: {receipt}");
@@ -249,11 +254,11 @@ fn a_successor_that_cannot_start_does_not_take_over() {
     let mut node = Node::start();
     node.deploy(&probe("web", "")).succeeded();
     let load = Load::start(node.target("web"), Rates::plain());
-    load.go_on(100);
+    load.wait_for_responses(100);
     let mut successor = node.server_command();
     successor.arg("--take-over").env("ORCA_UNSEAL_KEY", "00".repeat(32));
-    Running::start(successor, b"").end().exited(1);
-    load.go_on(200);
+    Running::start(successor, b"").wait().exited(1);
+    load.wait_for_responses(200);
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
     assert!(node.is_running(), "the predecessor keeps running");
@@ -265,7 +270,7 @@ fn a_stopping_server_lets_requests_finish() {
     node.deploy(&probe("web", "")).succeeded();
     let slow =
         Load::start(node.target("web").path("/sleep?1000"), Rates { keep_alive: 10, close: 10, ..Rates::plain() });
-    wait_until("requests under way", WAIT_TIMEOUT, || slow.answered() > 5);
+    wait_until("requests under way", WAIT_TIMEOUT, || slow.success_count() > 5);
     node.terminate();
     let tally = slow.stop();
     let cut: Vec<_> = tally.failures().filter(|record| !record.is_refused()).collect();
@@ -393,7 +398,7 @@ fn acknowledged_writes_survive_kills_at_any_moment() {
                     wait_until("a response", WAIT_TIMEOUT, || !command.is_running() || killed.load(Ordering::SeqCst));
                     // There is no need to wait for a command whose server is dead.
                     command.kill();
-                    let acknowledged = command.end().code == 0;
+                    let acknowledged = command.wait().code == 0;
                     attempts.lock().unwrap().push(WriteAttempt { write, acknowledged });
                 }
             });
@@ -477,7 +482,7 @@ fn a_full_disk_is_named_and_loses_nothing() {
     node.deploy(&probe("web", "")).succeeded();
     node.set_secret("BEFORE", "before");
     let load = Load::start(node.target("web"), Rates::plain());
-    load.go_on(100);
+    load.wait_for_responses(100);
     disk.fill();
 
     // Space that the store has already allocated may hold a few more writes.
@@ -494,9 +499,9 @@ fn a_full_disk_is_named_and_loses_nothing() {
         Some(output)
     });
     eprintln!("{} more went in; then {refused}", acknowledged.len());
-    refused.exited(1).says(&[NO_SPACE, "free some", "not acknowledged", "orca status"]);
+    refused.exited(1).assert_stderr_contains(&[NO_SPACE, "free some", "not acknowledged", "orca status"]);
     wait_until("the log to name the cause", WAIT_TIMEOUT, || node.log().contains(NO_SPACE));
-    load.go_on(200);
+    load.wait_for_responses(200);
     disk.free();
     wait_until("writes to work again", WAIT_TIMEOUT, || {
         node.orca_with_input(&["secrets", "set", "AFTER", "--project", node.project()], "after").code == 0
@@ -506,7 +511,7 @@ fn a_full_disk_is_named_and_loses_nothing() {
     for name in acknowledged.iter().map(String::as_str).chain(["BEFORE", "AFTER"]) {
         assert!(listed.contains(name), "{name} is lost: {listed}");
     }
-    load.go_on(200);
+    load.wait_for_responses(200);
     assert!(node.is_running(), "it needed no restart");
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "running services do not need the disk: {tally}");
@@ -552,7 +557,7 @@ fn check_without_control_plane(
 
     let load = Load::start(node.target("web"), Rates::plain());
     assert_cause_reported(node, expected);
-    load.go_on(100);
+    load.wait_for_responses(100);
     repair(node);
     wait_until("the control plane to open", WAIT_TIMEOUT, || node.is_healthy());
     assert!(node.is_running(), "it needed no restart");
@@ -584,7 +589,7 @@ fn services_are_served_although_the_disk_is_full_at_boot() {
 
     let load = Load::start(node.target("web"), Rates::plain());
     assert_write_refused(&node);
-    load.go_on(100);
+    load.wait_for_responses(100);
     disk.free();
     wait_until("writes to work again", WAIT_TIMEOUT, || {
         node.orca_with_input(&["secrets", "set", "AFTER", "--project", node.project()], "after").code == 0
@@ -624,10 +629,10 @@ fn a_change_does_not_start_until_the_checkpoint_can_be_written() {
     });
 
     let load = Load::start(node.target("web"), Rates::plain());
-    load.go_on(300);
+    load.wait_for_responses(300);
     assert_eq!(node.text("web", "/version").trim(), "1", "the next server process would undo the change");
     fs::remove_dir(&blocking_directory).unwrap();
-    deploying.end().succeeded();
+    deploying.wait().succeeded();
     assert_eq!(node.text("web", "/version").trim(), "2");
 
     let tally = load.stop();
@@ -692,7 +697,12 @@ fn a_missing_data_directory_is_not_mistaken_for_a_new_one() {
     let refused = node.server_fails().exited(1);
     eprintln!("{refused}");
     let key = node.unseal_key();
-    refused.says(&[data.to_str().unwrap(), key.to_str().unwrap(), "mount the disk", "move that key away"]);
+    refused.assert_stderr_contains(&[
+        data.to_str().unwrap(),
+        key.to_str().unwrap(),
+        "mount the disk",
+        "move that key away",
+    ]);
     assert!(!data.join("raft").exists() && !data.join("node").exists(), "no cluster was bootstrapped");
 
     fs::remove_dir_all(&data).unwrap();
@@ -732,7 +742,7 @@ fn the_first_token_is_printed_to_a_terminal() {
 
     // The server exits when it loses its terminal.
     terminal.kill();
-    terminal.end();
+    terminal.wait();
     wait_until("the server's end", WAIT_TIMEOUT, || TcpListener::bind(node.control()).is_ok());
 }
 
@@ -743,7 +753,7 @@ fn a_second_signal_stops_the_server_immediately() {
     // These requests take longer than a stopping server waits for them.
     let slow = Load::start(node.target("web").path("/sleep?20000"), Rates { keep_alive: 10, ..Rates::plain() });
     let ready = Load::start(node.target("web"), Rates::plain());
-    ready.go_on(50);
+    ready.wait_for_responses(50);
     signal(node.pid(), "TERM");
     wait_until("the stop to begin", WAIT_TIMEOUT, || node.log().contains("stopping: waiting for requests"));
     assert!(node.is_running(), "it waits for the requests under way");
@@ -768,7 +778,7 @@ fn a_wrong_unseal_key_is_refused() {
     let refused = node.server_fails();
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
-    refused.says(&["unseal key"]);
+    refused.assert_stderr_contains(&["unseal key"]);
     fs::write(node.unseal_key(), "not a key").unwrap();
     let refused = node.server_fails();
     eprintln!("{refused}");
@@ -789,14 +799,14 @@ fn a_port_in_use_is_reported_and_no_cluster_is_bootstrapped() {
     let refused = node.server_fails();
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
-    refused.says(&[&node.proxy().to_string(), "--http"]);
+    refused.assert_stderr_contains(&[&node.proxy().to_string(), "--http"]);
     drop(taken);
 
     let taken = TcpListener::bind(node.control()).unwrap();
     let refused = node.server_fails();
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
-    refused.says(&[&node.control().to_string(), "--listen"]);
+    refused.assert_stderr_contains(&[&node.control().to_string(), "--listen"]);
     drop(taken);
 
     // Neither failure left anything that prevents the next start from bootstrapping.
@@ -813,7 +823,7 @@ fn two_servers_never_share_a_data_directory() {
     let refused = second.server_fails();
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
-    refused.says(&[node.data_dir().to_str().unwrap()]);
+    refused.assert_stderr_contains(&[node.data_dir().to_str().unwrap()]);
     assert_eq!(node.text("web", "/"), "probe\n");
     node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded();
 }
@@ -825,8 +835,9 @@ fn without_an_engine_modules_run_and_containers_report_the_missing_engine() {
     node.deploy(&probe("wasm", "")).succeeded();
     let refused = node.deploy(&container("web", "1", "[service.deploy]\nready_timeout_secs = 6\n"));
     eprintln!("{refused}");
-    let output = refused.exited(8).says(&["Docker", "/nonexistent/docker.sock", "apt-get install docker.io"]);
-    assert!(output.took < WAIT_TIMEOUT);
+    let output =
+        refused.exited(8).assert_stderr_contains(&["Docker", "/nonexistent/docker.sock", "apt-get install docker.io"]);
+    assert!(output.elapsed < WAIT_TIMEOUT);
 
     let why = node.orca(&["why", &node.name("web")]);
     eprintln!("{why}");

@@ -15,7 +15,7 @@ use rand::{Rng as _, SeedableRng as _};
 use serde_json::Value;
 
 use crate::acceptance::clients::{Clients, Request, http};
-use crate::support::{Cluster, Ran, Running, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
+use crate::support::{Cluster, CommandOutput, Running, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
 
 const NODES: [u8; 3] = [1, 2, 3];
 const PROJECT: &str = "/root/shop";
@@ -156,7 +156,7 @@ env = {{ DEPLOY = "{deploy}" }}
     )
 }
 
-fn require_success(output: Ran) -> Result<(), Ran> {
+fn require_success(output: CommandOutput) -> Result<(), CommandOutput> {
     if output.code == 0 { Ok(()) } else { Err(output) }
 }
 
@@ -189,7 +189,7 @@ impl Run {
     }
 
     /// An operation may fail, but must lose nothing either way.
-    fn apply(&mut self, operation: Operation) -> Result<(), Ran> {
+    fn apply(&mut self, operation: Operation) -> Result<(), CommandOutput> {
         let service = DATABASES[self.rng.random_range(0..DATABASES.len())].service;
         let current_node = self.node_of(service);
         let other_node = (current_node + self.rng.random_range(0..2_u8)) % 3 + 1;
@@ -244,11 +244,11 @@ impl Run {
         let until = acknowledged_writes(self) + self.rng.random_range(0..100_usize);
         wait_until("more writes", RECOVERY_MAX, || acknowledged_writes(self) >= until || !running.is_running());
         self.machines.run(victim, &["systemctl", "kill", "--signal=KILL", "orca"]).succeeded();
-        running.end();
+        running.wait();
     }
 
     /// Remembers every backup that is listed after this action and was not before.
-    fn back_up(&mut self, action: impl FnOnce(&mut Run) -> Result<(), Ran>) -> Result<(), Ran> {
+    fn back_up(&mut self, action: impl FnOnce(&mut Run) -> Result<(), CommandOutput>) -> Result<(), CommandOutput> {
         let rows: Vec<BTreeSet<u64>> = self.writers.iter().map(|writers| writers.results().acknowledged).collect();
         let result = action(self);
         self.recover();
@@ -263,7 +263,7 @@ impl Run {
         result
     }
 
-    fn deploy(&mut self) -> Ran {
+    fn deploy(&mut self) -> CommandOutput {
         self.deploys += 1;
         self.machines.write(1, &format!("{PROJECT}/service.toml"), services(self.deploys));
         self.orca(&["deploy", "-f", PROJECT])
@@ -304,7 +304,7 @@ impl Run {
     }
 
     #[track_caller]
-    fn orca(&self, arguments: &[&str]) -> Ran {
+    fn orca(&self, arguments: &[&str]) -> CommandOutput {
         self.machines.orca(1, &[&["-y"], arguments].concat())
     }
 }

@@ -89,9 +89,9 @@ fn update_under_load(first: &str, second: &str, count: u64, rates: Rates) {
     node.deploy(first).succeeded();
     let before = replicas(&node, "web");
     let load = Load::start(node.target("web"), rates);
-    load.go_on(400);
+    load.wait_for_responses(400);
     let deployed = node.deploy(second);
-    load.go_on(300);
+    load.wait_for_responses(300);
     let tally = load.stop();
     eprintln!("{tally}\n{deployed}");
     assert_eq!(deployed.code, 0, "{deployed}");
@@ -139,9 +139,9 @@ fn an_update_of_a_module_that_another_calls_by_name_costs_no_request() {
     let node = Node::start();
     node.deploy(&web_and_stock("1")).succeeded();
     let load = Load::start(node.target("web").path("/fetch?http://stock/version"), Rates::plain());
-    load.go_on(200);
+    load.wait_for_responses(200);
     node.deploy(&web_and_stock("2")).succeeded();
-    load.go_on(200);
+    load.wait_for_responses(200);
     let tally = load.stop();
     eprintln!("{tally}");
     assert_eq!(tally.failed(), 0, "{tally}");
@@ -166,12 +166,12 @@ fn web_sockets_are_closed_cleanly_and_move_to_the_new_revision() {
     // Far longer than any wait here, so the test cannot pass through the drain timeout.
     let long_drain = "[service.deploy]\ndrain_timeout_secs = 600\nwebsocket_drain_secs = 2\n";
     node.deploy(&container("web", "1", long_drain)).succeeded();
-    let long = Rates { web_sockets: 5, web_socket_life: Duration::from_secs(600), ..Rates::default() };
+    let long = Rates { web_sockets: 5, web_socket_lifetime: Duration::from_secs(600), ..Rates::default() };
 
     let load = Load::start(node.target("web"), long);
-    load.go_on(300);
+    load.wait_for_responses(300);
     let deployed = node.deploy(&container("web", "2", long_drain)).succeeded();
-    load.go_on(100);
+    load.wait_for_responses(100);
     let tally = load.stop();
     eprintln!("{tally}\n{deployed}");
     assert_eq!((tally.failed(), tally.moved_web_sockets()), (0, 5), "{tally}");
@@ -184,45 +184,45 @@ fn web_sockets_are_closed_cleanly_and_move_to_the_new_revision() {
 fn web_sockets_move_in_every_kind_of_replica_removal() {
     requires_docker!();
     const OPEN: u32 = 6;
-    let open = Rates { web_sockets: OPEN, web_socket_life: Duration::from_secs(600), ..Rates::default() };
+    let open = Rates { web_sockets: OPEN, web_socket_lifetime: Duration::from_secs(600), ..Rates::default() };
     let node = Node::start();
     let name = node.name("web");
 
     node.deploy(&service_with_strategy("1", "blue-green")).succeeded();
     let load = Load::start(node.target("web"), open);
-    load.go_on(200);
+    load.wait_for_responses(200);
 
     // All old replicas drain concurrently.
     node.deploy(&service_with_strategy("2", "blue-green")).succeeded();
-    assert_eq!(moved_count(&load), OPEN as usize, "{}", load.so_far());
+    assert_eq!(moved_count(&load), OPEN as usize, "{}", load.snapshot());
 
     // No old replica drains before the promotion.
     node.deploy(&service_with_strategy("3", "canary")).succeeded();
-    load.go_on(200);
+    load.wait_for_responses(200);
     let before = moved_count(&load);
-    assert_eq!(before, OPEN as usize, "{}", load.so_far());
+    assert_eq!(before, OPEN as usize, "{}", load.snapshot());
 
     node.orca(&["promote", &name]).succeeded();
     assert_settled(&node, "web", 2, "3");
     // A connection that moved to another old replica has moved twice.
     let promoted = moved_count(&load);
-    assert!(promoted >= before + OPEN as usize, "{}", load.so_far());
+    assert!(promoted >= before + OPEN as usize, "{}", load.snapshot());
 
     node.orca(&["scale", &name, "1"]).succeeded();
     wait_until("one container", WAIT_TIMEOUT, || container_ids(&node, "web").len() == 1);
-    load.go_on(100);
+    load.wait_for_responses(100);
     let tally = load.stop();
     eprintln!("{tally}");
     assert!(tally.moved_web_sockets() > promoted, "some WebSockets were connected to the removed replica: {tally}");
     assert_eq!(tally.failed(), 0, "{tally}");
 
     let load = Load::start(node.target("web"), Rates { keep_alive: 0, close: 0, ..open });
-    wait_until("messages on all of them", WAIT_TIMEOUT, || load.so_far().echoes >= 20 * u64::from(OPEN));
+    wait_until("messages on all of them", WAIT_TIMEOUT, || load.snapshot().echoes >= 20 * u64::from(OPEN));
     let stopping = node.start_orca(&["stop", &name]);
-    wait_until("all are closed", WAIT_TIMEOUT, || load.so_far().moved_web_sockets() == OPEN as usize);
+    wait_until("all are closed", WAIT_TIMEOUT, || load.snapshot().moved_web_sockets() == OPEN as usize);
 
     let last = load.stop();
-    stopping.end().succeeded();
+    stopping.wait().succeeded();
     // Clients that reconnected meanwhile got a response that the service is stopped.
     assert!(last.records.iter().all(|record| is_notified(&record.outcome)), "{last}");
 
@@ -236,11 +236,11 @@ fn web_sockets_move_in_every_kind_of_replica_removal() {
 
 /// Whether the client received a clean close or a 503 response.
 fn is_notified(outcome: &Outcome) -> bool {
-    matches!(outcome, Outcome::Moved | Outcome::Answered { status: 503 })
+    matches!(outcome, Outcome::Moved | Outcome::Responded { status: 503 })
 }
 
 fn moved_count(load: &Load) -> usize {
-    load.so_far().moved_web_sockets()
+    load.snapshot().moved_web_sockets()
 }
 
 fn service_with_strategy(version: &str, strategy: &str) -> String {
@@ -261,11 +261,11 @@ fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_
     assert!(plan.stdout.contains("stop old, then start new; requests wait up to 60 s in the meantime"), "{plan}");
 
     let idle = Duration::from_secs(600);
-    let rates = Rates { keep_alive: 60, close: 40, web_sockets: 1, web_socket_life: idle, message_every: idle };
+    let rates = Rates { keep_alive: 60, close: 40, web_sockets: 1, web_socket_lifetime: idle, message_interval: idle };
     let load = Load::start(node.target("web"), rates);
-    load.go_on(200);
+    load.wait_for_responses(200);
     let deployed = node.deploy(&service("2")).succeeded();
-    load.go_on(100);
+    load.wait_for_responses(100);
     let tally = load.stop();
     eprintln!("{tally}\n{deployed}");
     assert_eq!((tally.failed(), tally.moved_web_sockets()), (0, 1), "{tally}");
@@ -279,9 +279,9 @@ fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_
     let plan = node.orca(&["plan", "-f", node.write(&service("3")).to_str().unwrap()]).succeeded();
     assert!(plan.stdout.contains("requests wait for about"), "{plan}");
     let load = Load::start(node.target("web"), rates);
-    load.go_on(100);
+    load.wait_for_responses(100);
     node.orca(&["restart", &node.name("web")]).succeeded();
-    load.go_on(100);
+    load.wait_for_responses(100);
     let tally = load.stop();
     eprintln!("{tally}");
     assert_eq!((tally.failed(), tally.moved_web_sockets()), (0, 1), "{tally}");
@@ -297,14 +297,17 @@ fn check_bad_revision_under_load(ready_timeout_secs: u64, extra: &str, expected:
     let started = started_at(&ids);
 
     let load = Load::start(node.target("web"), Rates::default());
-    load.go_on(300);
+    load.wait_for_responses(300);
     let deployed =
         node.deploy(&container("web", "2", &format!("{grace}ready_timeout_secs = {ready_timeout_secs}\n{extra}")));
-    load.go_on(200);
+    load.wait_for_responses(200);
     let tally = load.stop();
     eprintln!("{tally}\n{deployed}");
-    let deployed = deployed.exited(7).says(&["no traffic was moved", "exit code 7"]).says(expected);
-    assert!(deployed.took < WAIT_TIMEOUT, "{deployed}");
+    let deployed = deployed
+        .exited(7)
+        .assert_stderr_contains(&["no traffic was moved", "exit code 7"])
+        .assert_stderr_contains(expected);
+    assert!(deployed.elapsed < WAIT_TIMEOUT, "{deployed}");
     assert_eq!(tally.failed(), 0, "{tally}");
     assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1"], "the new one served nothing");
     assert_eq!(started_at(&ids), started, "the old container was not restarted");
@@ -349,7 +352,7 @@ fn a_revision_that_crashes_within_min_healthy_secs_is_rolled_back() {
     let new = container_ids(&node, "web").into_iter().find(|id| !old.contains(id)).unwrap();
     docker(&["kill", &new]);
 
-    deploy.end().exited(7).says(&["v2 failed after it became ready and was rolled back"]);
+    deploy.wait().exited(7).assert_stderr_contains(&["v2 failed after it became ready and was rolled back"]);
     assert_settled(&node, "web", 1, "1");
     wait_until("only the old container to remain", WAIT_TIMEOUT, || container_ids(&node, "web") == old);
 }
@@ -362,14 +365,14 @@ fn one_of_two_concurrent_deploys_of_a_service_wins() {
     let load = Load::start(node.target("web"), Rates::default());
     let slow = "[service.env]\nSTART_DELAY_MS = \"2000\"\n";
     let deploys = ["2", "3"].map(|version| (version, node.start_deploy(&container("web", version, slow), &[])));
-    let outputs = deploys.map(|(version, deploy)| (version, deploy.end()));
+    let outputs = deploys.map(|(version, deploy)| (version, deploy.wait()));
     let tally = load.stop();
     eprintln!("{tally}\n{}\n{}", outputs[0].1, outputs[1].1);
     assert_eq!(tally.failed(), 0, "{tally}");
 
     let (winners, losers): (Vec<_>, Vec<_>) = outputs.iter().partition(|(_, output)| output.code == 0);
     assert_eq!((winners.len(), losers.len()), (1, 1), "one of them wins");
-    losers[0].1.clone().exited(6).says(&["web", "--replace"]);
+    losers[0].1.clone().exited(6).assert_stderr_contains(&["web", "--replace"]);
     assert_settled(&node, "web", 1, winners[0].0);
     assert_eq!(container_ids(&node, "web").len(), 1);
 }
@@ -381,7 +384,7 @@ fn two_identical_concurrent_deploys_create_one_revision() {
     node.deploy(&container("web", "1", "")).succeeded();
     let second = container("web", "2", "[service.env]\nSTART_DELAY_MS = \"1500\"\n");
     let deploys = [node.start_deploy(&second, &[]), node.start_deploy(&second, &[])];
-    let outputs = deploys.map(|deploy| deploy.end().succeeded());
+    let outputs = deploys.map(|deploy| deploy.wait().succeeded());
     eprintln!("{}\n{}", outputs[0], outputs[1]);
     assert_settled(&node, "web", 1, "2");
     assert_eq!(node.history("web")["revisions"].as_array().unwrap().len(), 2, "both deploys share one revision");
@@ -393,16 +396,16 @@ fn a_deploy_supersedes_another_only_with_replace() {
     let node = Node::start();
     node.deploy(&container("web", "1", "")).succeeded();
     let load = Load::start(node.target("web"), Rates::default());
-    load.go_on(100);
+    load.wait_for_responses(100);
     let never_ready = "[service.deploy]\nstop_grace_secs = 1\n[service.env]\nSTART_DELAY_MS = \"600000\"\n";
     let never_ready = container("web", "2", never_ready);
     let first = node.start_deploy(&never_ready, &[]);
     wait_until("the first rollout", WAIT_TIMEOUT, || !node.status("web")["rollout"].is_null());
 
-    node.deploy(&container("web", "3", "")).exited(6).says(&["--replace"]);
+    node.deploy(&container("web", "3", "")).exited(6).assert_stderr_contains(&["--replace"]);
     let second = node.deploy_with(&container("web", "3", ""), &["--replace"]).succeeded();
-    let first = first.end().exited(6);
-    load.go_on(200);
+    let first = first.wait().exited(6);
+    load.wait_for_responses(200);
     let tally = load.stop();
     eprintln!("{tally}\n{first}\n{second}");
     assert_eq!(tally.failed(), 0, "{tally}");
@@ -423,8 +426,8 @@ fn a_canary_gets_its_share_until_it_is_promoted_or_rolled_back() {
 
     // No WebSockets, because a replica with more of them gets fewer requests.
     let load = Load::start(node.target("web"), Rates::plain());
-    load.go_on(1000);
-    let tally = load.so_far();
+    load.wait_for_responses(1000);
+    let tally = load.snapshot();
     let bodies = tally.bodies();
     let all = tally.bodies().values().sum::<usize>();
     let share = 100 * bodies.get("2").copied().unwrap_or_default() / all;
@@ -434,7 +437,7 @@ fn a_canary_gets_its_share_until_it_is_promoted_or_rolled_back() {
     node.orca(&["promote", &node.name("web")]).succeeded();
     assert_settled(&node, "web", 2, "2");
     node.deploy(&container("web", "3", canary)).succeeded();
-    load.go_on(300);
+    load.wait_for_responses(300);
     node.orca(&["rollback", &node.name("web")]).succeeded();
     assert_settled(&node, "web", 2, "2");
 
@@ -474,15 +477,15 @@ fn blue_green_switches_all_traffic_atomically() {
     node.deploy(&container("web", "1", blue_green)).succeeded();
 
     let load = Load::start(node.target("web"), Rates::default());
-    load.go_on(200);
+    load.wait_for_responses(200);
     node.deploy(&container("web", "2", blue_green)).succeeded();
-    load.go_on(200);
+    load.wait_for_responses(200);
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
 
     let served_by = |version| tally.records.iter().filter(move |record| record.body.as_deref() == Some(version));
     let first_new = served_by("2").map(|record| record.ended).min().unwrap();
-    let last_old = served_by("1").map(|record| record.begun).max().unwrap();
+    let last_old = served_by("1").map(|record| record.started).max().unwrap();
     let overlap = last_old.saturating_duration_since(first_new);
     assert!(overlap < SWITCH_MAX, "for {overlap:?} both were served");
     assert_settled(&node, "web", 2, "2");
@@ -546,7 +549,7 @@ fn redeploying_the_same_files_changes_nothing() {
     node.deploy(&services).succeeded();
     let before = node.json(&["status"]);
     let again = node.deploy(&services).succeeded();
-    eprintln!("a deploy that changes nothing took {:?} in all", again.took);
+    eprintln!("a deploy that changes nothing took {:?} in all", again.elapsed);
     assert!(again.stdout.starts_with("Nothing to change"), "{again}");
     let after = node.json(&["status"]);
     assert_eq!(before["generation"], after["generation"]);
@@ -572,7 +575,7 @@ fn a_service_rolls_back_to_any_revision() {
     node.orca(&["rollback", &node.name("web")]).succeeded();
     assert_settled(&node, "web", 1, "3");
 
-    node.orca(&["rollback", &node.name("web"), "--to", "77"]).exited(5).says(&["77"]);
+    node.orca(&["rollback", &node.name("web"), "--to", "77"]).exited(5).assert_stderr_contains(&["77"]);
     let revisions = node.history("web")["revisions"].clone();
     let notes: Vec<&str> =
         revisions.as_array().unwrap().iter().map(|revision| revision["note"].as_str().unwrap()).collect();
@@ -587,7 +590,7 @@ fn a_service_is_scaled_stopped_started_restarted_and_removed() {
     node.deploy(&container("web", "1", "")).succeeded();
 
     let load = Load::start(node.target("web"), Rates::default());
-    load.go_on(100);
+    load.wait_for_responses(100);
     let first = container_ids(&node, "web");
     node.orca(&["scale", &web, "3"]).succeeded();
     assert_settled(&node, "web", 3, "1");
@@ -612,7 +615,7 @@ fn a_service_is_scaled_stopped_started_restarted_and_removed() {
     node.orca(&["start", &web]).succeeded();
     assert_settled(&node, "web", 1, "1");
 
-    node.orca(&["rm", &web]).exited(2).says(&["-y"]);
+    node.orca(&["rm", &web]).exited(2).assert_stderr_contains(&["-y"]);
     node.orca(&["rm", "-y", &web]).succeeded();
     assert!(node.status("web").is_null());
     assert_eq!(node.get("web", "/version").unwrap().status, 404);

@@ -41,12 +41,12 @@ fn killing_and_restarting_the_engine_costs_no_request_and_no_container() {
     assert_eq!(before.len(), 2);
 
     let load = Load::start(node.target("web"), Rates::default());
-    load.go_on(200);
+    load.wait_for_responses(200);
     engine.kill9();
-    load.go_on(1_000);
+    load.wait_for_responses(1_000);
     wait_for_why(&node, "Docker on n1 does not answer");
     engine.boot();
-    load.go_on(500);
+    load.wait_for_responses(500);
     wait_until("two ready replicas with the engine back", WAIT_TIMEOUT, || is_ready(&node, 2));
     assert_eq!(running_container_ids(&engine), before, "no container was recreated");
     let tally = load.stop();
@@ -143,7 +143,7 @@ fn containers_that_swap_addresses_never_receive_each_others_requests() {
     let web = container_name(&node, &names, "web");
     let other = container_name(&node, &names, "other");
     let loads = ["web", "other"].map(|service| Load::start(node.target(service).path("/version"), Rates::plain()));
-    loads.iter().for_each(|load| load.go_on(200));
+    loads.iter().for_each(|load| load.wait_for_responses(200));
 
     for container in [&web, &other] {
         engine.docker(&["network", "disconnect", "--force", &network, container]);
@@ -161,7 +161,7 @@ fn containers_that_swap_addresses_never_receive_each_others_requests() {
         });
     }
 
-    loads.iter().for_each(|load| load.go_on(200));
+    loads.iter().for_each(|load| load.wait_for_responses(200));
     for (load, version) in loads.into_iter().zip(["1", "2"]) {
         let tally = load.stop();
         let others: Vec<&str> = tally.bodies().into_keys().filter(|body| *body != version).collect();

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::support::{
-    Node, Ran, Running, WAIT_TIMEOUT, container, docker, probe, request, requires_docker, wait_until,
+    CommandOutput, Node, Running, WAIT_TIMEOUT, container, docker, probe, request, requires_docker, wait_until,
 };
 
 /// The status and body of a host's response.
@@ -18,10 +18,10 @@ fn previews(node: &Node) -> Vec<Value> {
 
 /// Runs `orca` with a token that is limited to one project.
 #[track_caller]
-fn orca_as(node: &Node, token: &str, arguments: &[&str]) -> Ran {
+fn orca_as(node: &Node, token: &str, arguments: &[&str]) -> CommandOutput {
     let mut command = node.command();
     command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string()).args(arguments);
-    Running::start(command, b"").end()
+    Running::start(command, b"").wait()
 }
 
 #[test]
@@ -123,11 +123,15 @@ fn volume_count(node: &Node) -> usize {
 fn the_project_directory_selects_the_original() {
     let node = Node::start();
     node.deploy(&probe("web", "")).succeeded();
-    node.orca(&["env", "create", "pr-4"]).exited(2).says(&["--from PROJECT"]);
+    node.orca(&["env", "create", "pr-4"]).exited(2).assert_stderr_contains(&["--from PROJECT"]);
     let file = node.write(&format!("{}{}", probe("web", ""), probe("new", "")));
     let mut command = node.command();
     command.current_dir(file.parent().unwrap()).args(["env", "create", "pr-4"]);
-    Running::start(command, b"").end().succeeded().prints(&["pr-4.web.test"]).says(&["/new is not deployed"]);
+    Running::start(command, b"")
+        .wait()
+        .succeeded()
+        .assert_stdout_contains(&["pr-4.web.test"])
+        .assert_stderr_contains(&["/new is not deployed"]);
     assert_eq!(previews(&node)[0]["from"], node.project());
 }
 
@@ -143,13 +147,13 @@ fn a_preview_with_data_gets_a_consistent_copy_once_and_deletes_only_that() {
     wait_until("the first write", WAIT_TIMEOUT, || read_counter(&node, "web.test", "z").is_some());
 
     let create = ["env", "create", "pr-5", "--from", node.project(), "--with-data"];
-    node.orca(&create).succeeded().says(&["/data is a copy of"]);
+    node.orca(&create).succeeded().assert_stderr_contains(&["/data is a copy of"]);
     let first = read_counter(&node, "pr-5.web.test", "a").unwrap();
     let last = read_counter(&node, "pr-5.web.test", "z").unwrap();
     assert!(first == last || first == last + 1, "the files are from different instants: {first} and {last}");
     wait_until("the original to continue", WAIT_TIMEOUT, || read_counter(&node, "web.test", "z") > Some(first));
 
-    node.orca(&create).succeeded().says(&["keeps its data"]);
+    node.orca(&create).succeeded().assert_stderr_contains(&["keeps its data"]);
     assert_eq!(read_counter(&node, "pr-5.web.test", "a"), Some(first));
     writer.kill();
 

@@ -7,7 +7,7 @@ use std::net::{SocketAddr, TcpStream};
 use orca_test_bed::Part;
 use serde_json::Value;
 
-use crate::support::{Cluster, Ran, WAIT_TIMEOUT, container, requires_machines, wait_until};
+use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, container, requires_machines, wait_until};
 
 pub const PORT: u16 = 7000;
 
@@ -116,7 +116,7 @@ fn first_hook(machine: &Cluster) -> Value {
     machine.orca(1, &["dataplane", "--json"]).succeeded().json()["nodes"][0]["hooks"][0].clone()
 }
 
-fn set_xdp(machine: &Cluster, value: &str) -> Ran {
+fn set_xdp(machine: &Cluster, value: &str) -> CommandOutput {
     let file = machine.machine(1).directory().join("orca/cluster.toml");
     std::fs::write(file, format!("[network]\nxdp = \"{value}\"\n")).unwrap();
     machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/cluster.toml"])

@@ -155,19 +155,19 @@ impl FaultTest {
         self.inject(fault, victim);
         match fault {
             Fault::LeaderKilled | Fault::LeaderPaused | Fault::AgentKilled | Fault::OrcaKilled => {
-                diagnosis.broken(&self.cluster, &state, &others, &[Cause::silent_node(victim)]);
+                diagnosis.check_broken(&self.cluster, &state, &others, &[Cause::unreachable_node(victim)]);
             }
             Fault::LeaderCutOff => {
-                diagnosis.broken(&self.cluster, &state, &others, &[Cause::silent_node(victim)]);
+                diagnosis.check_broken(&self.cluster, &state, &others, &[Cause::unreachable_node(victim)]);
                 let causes = [Cause::no_quorum().affecting("web")];
-                diagnosis.broken(&self.cluster, "isolated server", &[victim], &causes);
+                diagnosis.check_broken(&self.cluster, "isolated server", &[victim], &causes);
             }
             Fault::EngineKilled => {
-                diagnosis.broken(&self.cluster, &state, &all, &[Cause::new("host", &format!("n{victim} docker"))])
+                diagnosis.check_broken(&self.cluster, &state, &all, &[Cause::new("host", &format!("n{victim} docker"))])
             }
         }
         self.repair(fault, victim);
-        diagnosis.healthy(&self.cluster, &format!("after {state}"), &all);
+        diagnosis.check_healthy(&self.cluster, &format!("after {state}"), &all);
     }
 
     fn round(&mut self, fault: Fault) -> Round {
@@ -176,7 +176,7 @@ impl FaultTest {
         // The load goes through a machine that has a replica of its own.
         let entry_node = self.ready().into_iter().find(|node| *node != name).expect("a replica elsewhere");
         let load = Load::start(self.cluster.target(entry_node[1..].parse().unwrap(), "web"), Rates::across_nodes());
-        load.go_on(30);
+        load.wait_for_responses(30);
 
         let start_time = Instant::now();
         self.inject(fault, victim);
@@ -200,7 +200,7 @@ impl FaultTest {
         let is_reachable = matches!(fault, Fault::EngineKilled);
         let failed = tally
             .failures()
-            .filter(|record| is_reachable || record.kind != Kind::WebSocket || record.begun > injected_at);
+            .filter(|record| is_reachable || record.kind != Kind::WebSocket || record.started > injected_at);
         assert_eq!(failed.count(), 0, "{fault:?} of {name}, seen through {entry_node}: {tally}");
         Round { writes, replicas }
     }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::support::{Node, Ran, Setup, WAIT_TIMEOUT, container, probe, requires_docker, wait_until};
+use crate::support::{CommandOutput, Node, Setup, WAIT_TIMEOUT, container, probe, requires_docker, wait_until};
 
 /// Blocks the path of a file or directory, so that even root cannot write to it.
 fn obstruct(path: &std::path::Path) {
@@ -81,7 +81,7 @@ fn logs_of_replaced_and_failed_replicas_remain_readable() {
     assert_eq!(starts, 2, "{logs}");
 }
 
-fn position_in_output(logs: &Ran, words: &str) -> usize {
+fn position_in_output(logs: &CommandOutput, words: &str) -> usize {
     logs.stdout.find(words).unwrap_or_else(|| panic!("{words:?} is missing: {logs}"))
 }
 

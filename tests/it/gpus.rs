@@ -27,7 +27,7 @@ fn gpus_are_listed_and_each_refusal_names_its_cause() {
 
     let refused = node.deploy(&container("model", "1", "resources.gpu.vendor = \"nvidia\""));
     assert_ne!(refused.code, 0, "{refused}");
-    node.orca(&["why", &node.name("model")]).prints(&["NVIDIA Container Toolkit"]);
+    node.orca(&["why", &node.name("model")]).assert_stdout_contains(&["NVIDIA Container Toolkit"]);
     let nodes = node.json(&["nodes"]);
     assert_eq!(nodes["nodes"][0]["assigned_gpus"]["GPU-0a"], node.status("model")["replicas"][0]["id"], "{nodes}");
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::support::{Node, Ran, Running, requires_docker};
+use crate::support::{CommandOutput, Node, Running, requires_docker};
 
 /// Debian's interpreter, which finds Debian's packages. Another may come first in `PATH`.
 const PYTHON: &str = "/usr/bin/python3";
@@ -45,11 +45,11 @@ fn start_node() -> Node {
 fn every_kind_of_call_works_and_an_update_costs_none() {
     requires_docker!();
     let node = start_node();
-    start_client(&node, "check", &[]).end().succeeded();
+    start_client(&node, "check", &[]).wait().succeeded();
 
     let load = start_client(&node, "load", &[&CALLS_PER_SECOND.to_string(), "15"]);
-    let deployed: Ran = node.deploy(&grpc_service(2));
-    let summary: Value = load.end().succeeded().json();
+    let deployed: CommandOutput = node.deploy(&grpc_service(2));
+    let summary: Value = load.wait().succeeded().json();
     assert_eq!(deployed.code, 0, "{deployed}");
     assert_eq!(summary["ended"], serde_json::json!({ "OK": CALLS_PER_SECOND * 15 }), "{summary}\n{deployed}");
 

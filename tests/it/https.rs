@@ -69,9 +69,11 @@ fn a_domain_is_served_under_a_certificate_that_browsers_accept() {
     wait_until("the first response with the CA's certificate", WAIT_TIMEOUT, || {
         site.get("ca.pem", "web.test", "/version").is_some_and(|response| response.trim() == "1")
     });
-    deploying.end().succeeded();
+    deploying.wait().succeeded();
 
-    node.orca(&["status", "web"]).succeeded().prints(&[&format!("https://web.test:{}/", site.https.port())]);
+    node.orca(&["status", "web"])
+        .succeeded()
+        .assert_stdout_contains(&[&format!("https://web.test:{}/", site.https.port())]);
     let plain = request(node.proxy(), "GET", "/version", &[("host", "web.test")], b"").unwrap();
     assert_eq!(plain.status, 308, "HTTP is redirected once the certificate is trusted");
 

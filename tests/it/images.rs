@@ -18,7 +18,7 @@ use std::{fs, thread};
 use orca_test_bed::{Init, Part};
 use serde_json::json;
 
-use crate::support::{Cluster, Ran, Registry, Running, WAIT_TIMEOUT, docker, wait_until};
+use crate::support::{Cluster, CommandOutput, Registry, Running, WAIT_TIMEOUT, docker, wait_until};
 
 /// The directory with the unpacked Debian packages of Docker and containerd.
 const DOCKER_ROOT_VARIABLE: &str = "ORCA_TEST_DOCKER_ROOT";
@@ -137,8 +137,8 @@ fn start() -> Cluster {
         second.replace_file(program, &Path::new(&packages).join(program)).unwrap();
     }
     second.boot().unwrap();
-    cluster.run(2, &["docker", "info"]).succeeded().prints(&["io.containerd.snapshotter.v1"]);
-    first.found().unwrap();
+    cluster.run(2, &["docker", "info"]).succeeded().assert_stdout_contains(&["io.containerd.snapshotter.v1"]);
+    first.bootstrap().unwrap();
     second.join(&first, "--agent").unwrap();
     wait_until("both nodes", WAIT_TIMEOUT, || {
         let nodes = cluster.orca(1, &["nodes", "--json"]).succeeded().json();
@@ -161,7 +161,10 @@ fn check_push(cluster: &Cluster) {
         }
         cluster.deploy(1, &service("web", IMAGE, "replicas = 2")).succeeded();
         assert_eq!(running_versions(cluster, "web"), [[version], [version]]);
-        cluster.orca(1, &["status", "it/web", "--json"]).succeeded().prints(&[pushed["content"].as_str().unwrap()]);
+        cluster
+            .orca(1, &["status", "it/web", "--json"])
+            .succeeded()
+            .assert_stdout_contains(&[pushed["content"].as_str().unwrap()]);
         assert_eq!(received_bytes(cluster), after, "both nodes had the image");
     }
 }
@@ -210,7 +213,7 @@ fn check_registry(cluster: &Cluster) {
             let redeployed = cluster.orca(1, &["redeploy", &format!("it/on-n{node}")]);
             let output = format!("{}{}", redeployed.stdout, redeployed.stderr);
             assert!(redeployed.code != 0 && causes.iter().any(|cause| output.contains(cause)), "{redeployed}");
-            assert!(redeployed.took < Duration::from_secs(30), "{redeployed}");
+            assert!(redeployed.elapsed < Duration::from_secs(30), "{redeployed}");
             assert_eq!(running_versions(cluster, &format!("on-n{node}")).concat(), [11]);
         }
     }
@@ -224,7 +227,7 @@ fn check_cleanup(cluster: &Cluster) {
     for name in ["it/web", "it/api"] {
         cluster.orca(1, &["rm", "-y", name]).succeeded();
     }
-    cluster.orca(1, &["cleanup", "--recent", "--dry-run"]).succeeded().prints(&["would remove"]);
+    cluster.orca(1, &["cleanup", "--recent", "--dry-run"]).succeeded().assert_stdout_contains(&["would remove"]);
     assert!(has_image(cluster, 1, 1) && has_image(cluster, 2, 1));
 
     // The image that was built on n1 loses its name, so Orca's tag is its last one.
@@ -274,7 +277,7 @@ fn fetch_page(cluster: &Cluster) -> String {
     cluster.shell(1, "curl -fsS --noproxy '*' -H 'Host: built.test' http://127.0.0.1/")
 }
 
-fn deploy_with_build_step(cluster: &Cluster, step: &str) -> Ran {
+fn deploy_with_build_step(cluster: &Cluster, step: &str) -> CommandOutput {
     let service = r#"
             project = "it"
             [[service]]
@@ -306,7 +309,7 @@ fn commit_script(base: &str, name: &str, version: u32, bytes: u64) -> String {
 fn run_on_host(script: &str) {
     let mut command = Command::new("sh");
     command.args(["-ec", script]);
-    Running::start(command, b"").end().succeeded();
+    Running::start(command, b"").wait().succeeded();
 }
 
 fn service(name: &str, image: &str, keys: &str) -> String {

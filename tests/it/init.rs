@@ -54,8 +54,10 @@ fn a_generated_secret_is_kept_when_the_command_is_repeated() {
     assert_eq!((&repeated["kept"], &repeated["generated"]), (&json!(["shop/A"]), &json!(["shop/B"])));
     assert_eq!(node.json(&["secrets", "list", "--project", "shop"])["secrets"][0]["version"], 1);
 
-    node.orca(&["secrets", "generate", "shop/A", "--jwt", "shop/C=anon"]).exited(6).says(&["already set: shop/A"]);
-    node.orca(&["secrets", "generate", "shop/D", "--jwt", "shop/C"]).exited(2).says(&["has no role"]);
+    node.orca(&["secrets", "generate", "shop/A", "--jwt", "shop/C=anon"])
+        .exited(6)
+        .assert_stderr_contains(&["already set: shop/A"]);
+    node.orca(&["secrets", "generate", "shop/D", "--jwt", "shop/C"]).exited(2).assert_stderr_contains(&["has no role"]);
     node.orca(&["secrets", "generate", "shop/D", "--length", "8"]).exited(2);
 }
 
@@ -69,17 +71,19 @@ fn the_hello_template_does_not_replace_a_different_module() {
     let module = node.directory().join("hello.wasm");
     let service = node.directory().join("service.toml");
     fs::write(&module, "mine").unwrap();
-    node.orca(&["init", "hello", "--force"]).exited(2).says(&["hello.wasm already exists"]);
+    node.orca(&["init", "hello", "--force"]).exited(2).assert_stderr_contains(&["hello.wasm already exists"]);
     assert_eq!(fs::read_to_string(&module).unwrap(), "mine");
     assert!(!service.exists());
 
     fs::remove_file(&module).unwrap();
     fs::write(&service, "mine").unwrap();
-    node.orca(&["init", "hello"]).exited(2).says(&["service.toml already exists"]);
+    node.orca(&["init", "hello"]).exited(2).assert_stderr_contains(&["service.toml already exists"]);
     assert_eq!(fs::read_to_string(&service).unwrap(), "mine");
     assert!(!module.exists());
 
-    node.orca(&["init", "hello", "--force"]).succeeded().prints(&["Wrote service.toml.", "Wrote hello.wasm."]);
+    node.orca(&["init", "hello", "--force"])
+        .succeeded()
+        .assert_stdout_contains(&["Wrote service.toml.", "Wrote hello.wasm."]);
     assert!(fs::read_to_string(&service).unwrap().contains("./hello.wasm"));
     node.orca(&["init", "hello", "--force"]).succeeded();
 }
@@ -93,7 +97,7 @@ fn the_wasm_template_writes_a_rust_project_and_keeps_an_existing_one() {
 
     let manifest = node.directory().join("Cargo.toml");
     fs::write(&manifest, "mine").unwrap();
-    node.orca(&["init", "wasm", "--force"]).succeeded().says(&["Cargo.toml already exists"]);
+    node.orca(&["init", "wasm", "--force"]).succeeded().assert_stderr_contains(&["Cargo.toml already exists"]);
     assert_eq!(fs::read_to_string(&manifest).unwrap(), "mine");
     assert!(node.directory().join("service.toml").is_file());
     assert!(!node.directory().join("src").exists());
@@ -104,6 +108,8 @@ fn a_failed_init_leaves_no_files() {
     let node = Node::prepare(Setup::default());
     let app = node.directory().join("app");
     fs::create_dir_all(app.join("service.toml")).unwrap();
-    node.orca(&["init", "wasm", "--force", "--file", "app/service.toml"]).exited(2).says(&["cannot be written"]);
+    node.orca(&["init", "wasm", "--force", "--file", "app/service.toml"])
+        .exited(2)
+        .assert_stderr_contains(&["cannot be written"]);
     assert_eq!(fs::read_dir(app).unwrap().count(), 1);
 }

@@ -2,7 +2,7 @@
 
 use orca_test_bed::Init;
 
-use crate::support::{Cluster, Ran, WAIT_TIMEOUT, container, request, requires_machines, wait_until};
+use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, container, request, requires_machines, wait_until};
 
 /// Installs Orca as earlier versions did, with the user `orca` and the options that affect its files.
 const EARLIER_INSTALLATION: &str = r#"
@@ -34,7 +34,7 @@ systemctl start orca
 "#;
 
 #[track_caller]
-fn sh(machines: &Cluster, number: u8, script: &str) -> Ran {
+fn sh(machines: &Cluster, number: u8, script: &str) -> CommandOutput {
     machines.run(number, &["sh", "-ec", script])
 }
 
@@ -54,20 +54,30 @@ fn an_earlier_unit_is_migrated_and_then_supports_backups_file_owners_and_host_mo
     machines.run(1, &["sh", "-ec", EARLIER_INSTALLATION, "sh", &listen]).succeeded();
     let web = "expose = [\"7000:8080/tcp\"]\nfile = [{ path = \"/x/f\", content = \"ok\" }]";
     machines.deploy(1, &container("web", "1", web)).succeeded();
-    sh("orca doctor").exited(1).prints(&["is outdated", "orca install-service && systemctl restart orca"]);
+    sh("orca doctor")
+        .exited(1)
+        .assert_stdout_contains(&["is outdated", "orca install-service && systemctl restart orca"]);
 
     let list_containers = "docker ps --quiet --filter label=orca.service=it/web";
     let before = sh(list_containers).succeeded().stdout;
     let kept_options = ["--label zone=a", &format!("--listen {listen}"), "--trusted-proxy 10.0.0.0/8"];
-    sh("orca install-service").succeeded().says(&kept_options).says(&["Kept from", "systemctl restart orca"]);
+    sh("orca install-service")
+        .succeeded()
+        .assert_stderr_contains(&kept_options)
+        .assert_stderr_contains(&["Kept from", "systemctl restart orca"]);
 
     // The process of the earlier unit can still write its files.
-    sh("echo x | orca secrets set A && orca install-service").succeeded().says(&["systemctl restart orca"]);
+    sh("echo x | orca secrets set A && orca install-service")
+        .succeeded()
+        .assert_stderr_contains(&["systemctl restart orca"]);
     sh("systemctl restart orca").succeeded();
     wait_until("a clean report of the doctor", WAIT_TIMEOUT, || sh("orca doctor").code == 0);
     wait_until("eBPF on the exposed port", WAIT_TIMEOUT, || sh("orca dataplane").stdout.contains("in the kernel"));
 
-    sh("orca install-service").succeeded().says(&kept_options).says(&["nothing has changed"]);
+    sh("orca install-service")
+        .succeeded()
+        .assert_stderr_contains(&kept_options)
+        .assert_stderr_contains(&["nothing has changed"]);
     assert_eq!(sh(list_containers).succeeded().stdout, before);
     assert_eq!(get(&machines, 1, "web", "/file?/x/f").as_deref(), Some("ok"));
 
@@ -97,8 +107,8 @@ fn an_earlier_unit_is_migrated_and_then_supports_backups_file_owners_and_host_mo
     assert_eq!(restored, "999:998 700\n999:998 775\n999:998 664\nrow\n");
 
     let containers = sh("docker ps --quiet").succeeded().stdout;
-    sh("orca uninstall --purge").exited(2).says(&["confirmation is required"]);
-    sh("systemctl is-active orca && orca uninstall").succeeded().prints(&kept_options);
+    sh("orca uninstall --purge").exited(2).assert_stderr_contains(&["confirmation is required"]);
+    sh("systemctl is-active orca && orca uninstall").succeeded().assert_stdout_contains(&kept_options);
     let list_leftovers =
         "ip route show table local root 10.212.0.0/16; ls /sys/fs/bpf /etc/systemd/system | grep orca || true";
     assert_eq!(sh(list_leftovers).succeeded().stdout, "");
@@ -108,7 +118,7 @@ fn an_earlier_unit_is_migrated_and_then_supports_backups_file_owners_and_host_mo
     assert_eq!(sh("ls -A /var/lib/orca").succeeded().stdout, "");
 }
 
-fn run_in_volume(machines: &Cluster, script: &str) -> Ran {
+fn run_in_volume(machines: &Cluster, script: &str) -> CommandOutput {
     sh(machines, 1, &format!("cd $(docker volume inspect -f '{{{{.Mountpoint}}}}' $(docker volume ls -q)); {script}"))
         .succeeded()
 }
@@ -128,25 +138,27 @@ fn a_user_installs_a_cluster_behind_ufw() {
         sh(number, &format!("useradd -m anna && {sudo} && ufw allow 80/tcp && ufw --force enable")).succeeded();
     }
 
-    run_as_user(&machines, 1, "orca install-service").succeeded().says(&[
+    run_as_user(&machines, 1, "orca install-service").succeeded().assert_stderr_contains(&[
         "ufw allow 6880:6884/udp",
         "ufw allow 6885/udp",
         "ufw allow to 10.212.0.0/16",
     ]);
-    sh(1, "orca doctor").exited(1).prints(&["ufw allow 443/tcp"]);
+    sh(1, "orca doctor").exited(1).assert_stdout_contains(&["ufw allow 443/tcp"]);
     run_as_user(&machines, 1, "orca install-service --open-firewall").succeeded();
     let (command, token) = join_command(&machines, "--server");
     run_as_user(&machines, 2, &command).succeeded();
-    let logged = sh(2, "tr -d ' \\n' < /root/sudo.log").succeeded().prints(&["install-service"]).stdout;
+    let logged = sh(2, "tr -d ' \\n' < /root/sudo.log").succeeded().assert_stdout_contains(&["install-service"]).stdout;
     assert!(!logged.contains(&token), "{logged}");
 
     run_as_user(&machines, 3, &format!("sudo {}", join_command(&machines, "--agent").0))
         .succeeded()
-        .says(&["No context was saved"]);
+        .assert_stderr_contains(&["No context was saved"]);
 
     for number in [1, 2] {
         assert_eq!(sh(number, "find /home/anna ! -user anna").succeeded().stdout, "");
-        run_as_user(&machines, number, "orca token list && sudo orca token list").succeeded().prints(&["anna"]);
+        run_as_user(&machines, number, "orca token list && sudo orca token list")
+            .succeeded()
+            .assert_stdout_contains(&["anna"]);
     }
 
     let key = "grep -rl 'ORCA SEALING KEY' /var/lib/orca /etc/orca";
@@ -163,7 +175,7 @@ fn a_user_installs_a_cluster_behind_ufw() {
         machines.orca(2, &["exec", caller, "--", "/orca-test-app", "fetch", "db:8080", "/version"]).succeeded();
     }
 
-    run_as_user(&machines, 3, "orca uninstall").succeeded().prints(&["orca node rm"]);
+    run_as_user(&machines, 3, "orca uninstall").succeeded().assert_stdout_contains(&["orca node rm"]);
     let rules = sh(3, "ufw show added | grep ^ufw").succeeded().stdout;
     assert_eq!(rules, "ufw allow 80/tcp\n", "only the operator's rule remains");
 }
@@ -172,7 +184,7 @@ fn pinned_service(name: &str, node: u8) -> String {
     container(name, "1", &format!("[service.placement]\nnode = \"n{node}\""))
 }
 
-fn run_as_user(machines: &Cluster, number: u8, script: &str) -> Ran {
+fn run_as_user(machines: &Cluster, number: u8, script: &str) -> CommandOutput {
     machines.run(number, &["runuser", "-u", "anna", "--", "sh", "-ec", script])
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 
 use orca_test_bed::{Init, Part};
 
-use crate::support::{Cluster, Dialog, Ran, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
+use crate::support::{Cluster, CommandOutput, ExecSession, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
 
 fn service(name: &str, version: &str) -> String {
     format!(
@@ -28,12 +28,12 @@ fn containers_are_connected_by_the_kernel_also_while_orca_is_dead() {
 
     // With a busy engine, the forwarder may serve the first connections.
     let ((mut old, db), _) = wait_for("the kernel to connect them", WAIT_TIMEOUT, || {
-        let mut connection = Dialog::connect(&machine, 1, &web, "db:8080");
+        let mut connection = ExecSession::connect(&machine, 1, &web, "db:8080");
         let peer = connection.receive();
         assert!(peer.starts_with("10.212."), "{peer}");
-        (connection.ask("/peer") == address).then_some((connection, peer))
+        (connection.request("/peer") == address).then_some((connection, peer))
     });
-    assert_eq!((old.ask("/version"), old.ask("/peer")), ("1".to_owned(), address.clone()));
+    assert_eq!((old.request("/version"), old.request("/peer")), ("1".to_owned(), address.clone()));
     wait_until("the doctor to report eBPF", WAIT_TIMEOUT, || {
         machine.orca(1, &["doctor"]).stdout.contains("eBPF connects containers")
     });
@@ -46,32 +46,32 @@ fn containers_are_connected_by_the_kernel_also_while_orca_is_dead() {
             fetch_from_db(&machine, &db, &web, "/version").stdout.trim() == "2"
         });
         // The old replica is not stopped while it is in use.
-        assert_eq!(old.ask("/version"), "1");
+        assert_eq!(old.request("/version"), "1");
         drop(old);
         deployed.join().unwrap().succeeded();
     });
 
-    let mut persistent = Dialog::connect(&machine, 1, &web, &db);
+    let mut persistent = ExecSession::connect(&machine, 1, &web, &db);
     assert_eq!(persistent.receive(), db);
     machine.machine(1).kill(Part::Orca).unwrap();
     assert_eq!(
-        (persistent.ask("/version"), fetch_from_db(&machine, &db, &web, "/peer").stdout.trim().to_owned()),
+        (persistent.request("/version"), fetch_from_db(&machine, &db, &web, "/peer").stdout.trim().to_owned()),
         ("2".to_owned(), address)
     );
 
     machine.machine(1).restart().unwrap();
     wait_until("Orca to be back", WAIT_TIMEOUT, || machine.machine(1).is_healthy());
     assert_eq!(
-        (persistent.ask("/version"), fetch_from_db(&machine, &db, &web, "/version").stdout.trim()),
+        (persistent.request("/version"), fetch_from_db(&machine, &db, &web, "/version").stdout.trim()),
         ("2".to_owned(), "2")
     );
 }
 
-fn fetch_from_db(machine: &Cluster, db: &str, from: &str, path: &str) -> Ran {
+fn fetch_from_db(machine: &Cluster, db: &str, from: &str, path: &str) -> CommandOutput {
     machine.run(1, &["docker", "exec", from, "/orca-test-app", "fetch", db, path])
 }
 
-fn deploy_db_and_web(machine: &Cluster, version: &str) -> Ran {
+fn deploy_db_and_web(machine: &Cluster, version: &str) -> CommandOutput {
     machine.deploy(1, &(service("db", version) + &service("web", "1")))
 }
 
@@ -88,7 +88,7 @@ fn a_service_and_a_host_process_use_the_same_port() {
     fs::write(other, format!("project = \"other\"\n{}", service("web", "1"))).unwrap();
     machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).succeeded();
     let web = machine.container(1, "other/web");
-    let api = Dialog::connect(&machine, 1, &web, "api.it:8080").receive();
+    let api = ExecSession::connect(&machine, 1, &web, "api.it:8080").receive();
     assert!(api.starts_with("10.212."), "{api}");
     assert_eq!(version(&machine, &web, &api), "1");
 
@@ -184,7 +184,7 @@ fn names_survive_a_reload_a_crash_a_deploy_and_a_stop_of_docker() {
 fn check_stable_names(machine: &Cluster) {
     machine.deploy(1, &front_and_back("1")).succeeded();
     let front = machine.container(1, "it/front");
-    let back = Dialog::connect(machine, 1, &front, "back:8080").receive();
+    let back = ExecSession::connect(machine, 1, &front, "back:8080").receive();
     assert!(back.starts_with("10.212."), "{back}");
 
     let container = machine.container(1, "it/back");

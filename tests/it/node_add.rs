@@ -14,7 +14,7 @@ use std::process::Command;
 use orca_test_bed::Init;
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, Ran, orca_binary};
+use crate::support::{Cluster, CommandOutput, orca_binary};
 use crate::workstation::{BARE_MACHINE, REMOVE_ORCA, Workstation};
 
 #[test]
@@ -27,24 +27,26 @@ fn the_command_prompts_assigns_roles_and_continues_after_failures() {
 
     node_add(&workstation, "-y -o UserKnownHostsFile=/dev/null host1")
         .exited(10)
-        .says(&["Host key verification failed"]);
-    node_add(&workstation, "-y --acme-email ops host1").exited(2).says(&["invalid --acme-email"]);
+        .assert_stderr_contains(&["Host key verification failed"]);
+    node_add(&workstation, "-y --acme-email ops host1").exited(2).assert_stderr_contains(&["invalid --acme-email"]);
     let plan = ["create the cluster", "Docker packages", "in ufw", "join the cluster", "confirmation is required"];
-    node_add(&workstation, "host1 anna@host2").exited(2).says(&plan);
+    node_add(&workstation, "host1 anna@host2").exited(2).assert_stderr_contains(&plan);
     machines.shell(1, "test ! -e /usr/local/bin/orca");
 
     // No service has a domain, so the cluster does not contact the CA.
     let mut terminal = Command::new("script");
     terminal.args(["-qec", &format!("'{}' node add host1", orca_binary().display()), "/dev/null"]);
     let prompts = ["E-mail address", "not an e-mail address", "Apply the plan?"];
-    workstation.run(terminal, "ops\nops@example.test\ny\n").succeeded().prints(&prompts);
+    workstation.run(terminal, "ops\nops@example.test\ny\n").succeeded().assert_stdout_contains(&prompts);
     fs::write(workstation.project().join("cluster.toml"), "[cluster]\nacme_email = \"ops@example.test\"\n").unwrap();
     workstation.orca("plan --exit-code -f cluster.toml").succeeded();
 
     let both = "-y host1 anna@host2";
-    node_add(&workstation, both).exited(1).says(&["E: Failed to fetch", "repeat this command"]);
+    node_add(&workstation, both).exited(1).assert_stderr_contains(&["E: Failed to fetch", "repeat this command"]);
     machines.shell(2, "rm /root/offline && mkdir /var/lib/orca/raft");
-    node_add(&workstation, both).exited(1).says(&["cannot join the cluster on host2", "the data of another cluster"]);
+    node_add(&workstation, both)
+        .exited(1)
+        .assert_stderr_contains(&["cannot join the cluster on host2", "the data of another cluster"]);
     machines.shell(2, "rmdir /var/lib/orca/raft");
     let added = node_add(&workstation, &format!("{both} --json")).succeeded().json();
     assert_eq!(column(&added["nodes"], "name"), json!(["n1", "n2"]));
@@ -55,7 +57,9 @@ fn the_command_prompts_assigns_roles_and_continues_after_failures() {
     // The current context selects the cluster, whose settings are kept. This machine already has the binary.
     let third =
         node_add(&workstation, "-y --agent --label zone=b --acme-email other@example.test worker=host3").succeeded();
-    let third = third.prints(&["worker", "agent"]).says(&["the cluster already has settings"]);
+    let third = third
+        .assert_stdout_contains(&["worker", "agent"])
+        .assert_stderr_contains(&["the cluster already has settings"]);
     assert!(!third.stderr.contains("copy the binary"), "{third}");
 
     workstation.orca("plan --exit-code -f cluster.toml").succeeded();
@@ -78,11 +82,11 @@ fn the_command_prompts_assigns_roles_and_continues_after_failures() {
     assert_eq!(column(&planned["hosts"], "steps"), json!([[], [], ["start Orca"]]));
 
     node_add(&workstation, &format!("{all} -y --context prod")).succeeded();
-    workstation.orca("--context prod nodes").succeeded().prints(&["worker"]);
+    workstation.orca("--context prod nodes").succeeded().assert_stdout_contains(&["worker"]);
     workstation.check_tokens_not_logged(&machines, 2);
 }
 
-fn node_add(workstation: &Workstation, line: &str) -> Ran {
+fn node_add(workstation: &Workstation, line: &str) -> CommandOutput {
     workstation.orca(&format!("node add {line}"))
 }
 

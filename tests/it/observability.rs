@@ -10,7 +10,7 @@ use std::thread;
 
 use serde_json::Value;
 
-use crate::support::{Collector, Logged, Node, WAIT_TIMEOUT, container, probe, requires_docker, signal, wait_until};
+use crate::support::{Collector, LogRecord, Node, WAIT_TIMEOUT, container, probe, requires_docker, signal, wait_until};
 
 #[track_caller]
 fn put_settings(node: &Node, settings: &str) {
@@ -19,11 +19,11 @@ fn put_settings(node: &Node, settings: &str) {
 }
 
 /// The numbers in a service's log lines: `line 7 xxx` is 7.
-fn numbers(records: &[Logged]) -> Vec<u64> {
+fn numbers(records: &[LogRecord]) -> Vec<u64> {
     records.iter().filter_map(line_number).collect()
 }
 
-fn line_number(record: &Logged) -> Option<u64> {
+fn line_number(record: &LogRecord) -> Option<u64> {
     record.text.strip_prefix("line ")?.split(' ').next()?.parse().ok()
 }
 
@@ -106,12 +106,12 @@ fn label_map(pairs: [(&str, &str); 5]) -> BTreeMap<String, String> {
     BTreeMap::from(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())))
 }
 
-fn stderr_line_labels(records: Vec<Logged>) -> BTreeMap<String, String> {
+fn stderr_line_labels(records: Vec<LogRecord>) -> BTreeMap<String, String> {
     records.into_iter().find(|record| record.text == "HELLO").unwrap().labels
 }
 
 /// The records of a collector, without the cluster's events.
-fn workload_lines(collector: &Collector) -> Vec<Logged> {
+fn workload_lines(collector: &Collector) -> Vec<LogRecord> {
     let all = collector.records().into_iter();
     all.filter(|record| !record.labels.values().any(|value| value == "events")).collect()
 }

@@ -110,7 +110,7 @@ fn a_pull_that_exceeds_the_ready_timeout_reports_progress_and_is_awaited() {
     assert!(bytes < total && total > LAYER_BYTES as u64, "{replica}");
 
     proxy.open();
-    let deployed = deploying.end();
+    let deployed = deploying.wait();
     eprintln!("{deployed}");
     deployed.succeeded();
     assert_eq!(node.text("web", "/version").trim(), "1");

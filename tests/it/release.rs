@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, thread};
 
-use crate::support::{Node, Ran, Running, orca_binary};
+use crate::support::{CommandOutput, Node, Running, orca_binary};
 
 /// Serves the files of a directory for as long as the test's process lives.
 fn serve(directory: &Path) -> SocketAddr {
@@ -37,14 +37,14 @@ fn dist(out: &Path) {
     let binary = orca_binary();
     let mut command = Command::new(binary.with_file_name("xtask"));
     command.args(["dist", "--binary"]).arg(&binary).arg("--out").arg(out);
-    let output = Running::start(command, b"").end().succeeded();
+    let output = Running::start(command, b"").wait().succeeded();
     assert!(output.stderr.contains("NOT FOR PUBLICATION"), "{output}");
 }
 
-fn install(script: &Path, from: &str, prefix: &Path) -> Ran {
+fn install(script: &Path, from: &str, prefix: &Path) -> CommandOutput {
     let mut command = Command::new("sh");
     command.arg(script).args(["--from", from, "--prefix"]).arg(prefix);
-    Running::start(command, b"").end()
+    Running::start(command, b"").wait()
 }
 
 /// Changes one byte in the middle of a file.

@@ -60,7 +60,7 @@ fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_afte
         let before = property(&machines, "MainPID");
         sh(&machines, "systemctl reload orca");
         assert_ne!(property(&machines, "MainPID"), before);
-        load.go_on(10);
+        load.wait_for_responses(10);
     }
 
     // A reload to a binary that is not Orca fails, whatever the exit code of that binary.
@@ -81,10 +81,13 @@ fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_afte
     streams.push(open_stream(&machines));
     sh(&machines, "systemctl restart orca");
     assert!(!streams.iter_mut().any(is_flowing));
-    load.go_on(10);
+    load.wait_for_responses(10);
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
-    eprintln!("slowest request: {:.2?}", tally.records.iter().map(|record| record.ended - record.begun).max().unwrap());
+    eprintln!(
+        "slowest request: {:.2?}",
+        tally.records.iter().map(|record| record.ended - record.started).max().unwrap()
+    );
     wait_until("the count", WAIT_TIMEOUT, || {
         property(&machines, "StatusText") == "Streams closed by the previous stop: 3"
     });
@@ -93,7 +96,7 @@ fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_afte
     let load = Load::start(target(), rates());
     sh(&machines, "systemctl kill --signal=KILL orca");
     wait_until("a start after the kill", WAIT_TIMEOUT, || property(&machines, "NRestarts") == "1");
-    load.go_on(10);
+    load.wait_for_responses(10);
     let tally = load.stop();
     assert!(!tally.failures().any(|record| record.is_refused()), "{tally}");
 
@@ -103,7 +106,7 @@ fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_afte
         sh(&machines, "ip -6 address replace ::1/128 dev lo");
         let script = r"exec 3<>/dev/tcp/::1/443 3<>/dev/tcp/::1/80
                        printf 'GET /headers HTTP/1.0\r\nhost: web.test\r\n\r\n' >&3; cat <&3";
-        machines.run(1, &["bash", "-ec", script]).succeeded().prints(&["x-forwarded-for: ::1\r\n"]);
+        machines.run(1, &["bash", "-ec", script]).succeeded().assert_stdout_contains(&["x-forwarded-for: ::1\r\n"]);
     } else {
         eprintln!("skipped the IPv6 client: this kernel has no IPv6");
     }
@@ -121,7 +124,7 @@ fn is_port_closed(machines: &Cluster) -> bool {
 fn requests_through_another_node_wait_for_the_node_with_the_only_replica() {
     requires_machines!();
     let machines = Cluster::machines(2, Init::Systemd);
-    machines.machine(1).found().unwrap();
+    machines.machine(1).bootstrap().unwrap();
     machines.machine(2).join(&machines.machine(1), "--agent").unwrap();
     machines.deploy(1, &(service_pinned_to("n1") + &service_pinned_to("n2"))).succeeded();
     let targets = || [machines.target(1, "n2"), machines.target(2, "n1")];
@@ -136,7 +139,7 @@ fn requests_through_another_node_wait_for_the_node_with_the_only_replica() {
     for (machine, unit) in [(2, "orca-agent"), (1, "orca")] {
         for command in ["restart", "reload"] {
             machines.run(machine, &["systemctl", command, unit]).succeeded();
-            loads.iter().for_each(|load| load.go_on(20));
+            loads.iter().for_each(|load| load.wait_for_responses(20));
         }
     }
 

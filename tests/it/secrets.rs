@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::support::{
-    Node, Ran, Running, Setup, WAIT_TIMEOUT, container, container_ids, docker, probe, requires_docker, wait_until,
+    CommandOutput, Node, Running, Setup, WAIT_TIMEOUT, container, container_ids, docker, probe, requires_docker,
+    wait_until,
 };
 
 const CANARY: &str = "Canary7fK2dPq9Zr4TbWx1Lm8V";
@@ -169,7 +170,7 @@ fn a_secret_reaches_its_workloads_and_appears_nowhere_else() {
     let failed = node.deploy(&failing_probe).exited(8);
     assert_clean("a failed deploy for a probe", failed.to_string());
 
-    failed.says(&["/${secrets.KEY}"]);
+    failed.assert_stderr_contains(&["/${secrets.KEY}"]);
     for arguments in [
         &["status", "--json"][..],
         &["events", "--json", "-n", "1000"],
@@ -238,7 +239,7 @@ fn inspect_container(node: &Node, service: &str) -> String {
     docker(&["inspect", &container_ids(node, service)[0]])
 }
 
-fn orca_with_canary_input(node: &Node, arguments: &[&str]) -> Ran {
+fn orca_with_canary_input(node: &Node, arguments: &[&str]) -> CommandOutput {
     node.orca_with_input(&[arguments, &["--project", node.project()]].concat(), CANARY)
 }
 
@@ -273,7 +274,7 @@ fn a_secret_that_is_not_set_is_named_before_anything_is_sent() {
     let refused = node.deploy(&needs);
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
-    refused.says(&["ABSENT", &format!("orca secrets set ABSENT --project {}", node.project())]);
+    refused.assert_stderr_contains(&["ABSENT", &format!("orca secrets set ABSENT --project {}", node.project())]);
     assert!(node.status("web").is_null());
     node.set_secret("ABSENT", "1");
     node.deploy(&needs).succeeded();
@@ -303,14 +304,16 @@ fn a_secret_that_cannot_be_removed_is_refused_without_a_prompt() {
     node.set_secret("SPARE", "value");
     node.deploy(&probe("web", "[service.env]\nKEY = \"${secrets.KEY}\"\n")).succeeded();
     for extra in [&[][..], &["-y"]] {
-        remove_secret(&node, "KEY", extra).exited(6).says(&["is used by", &node.name("web")]);
-        remove_secret(&node, "NEVER", extra).exited(5).says(&["there is no secret", "orca secrets list"]);
+        remove_secret(&node, "KEY", extra).exited(6).assert_stderr_contains(&["is used by", &node.name("web")]);
+        remove_secret(&node, "NEVER", extra)
+            .exited(5)
+            .assert_stderr_contains(&["there is no secret", "orca secrets list"]);
     }
-    remove_secret(&node, "SPARE", &[]).exited(2).says(&["Remove secret", "-y"]);
+    remove_secret(&node, "SPARE", &[]).exited(2).assert_stderr_contains(&["Remove secret", "-y"]);
     remove_secret(&node, "SPARE", &["-y"]).succeeded();
 }
 
-fn remove_secret(node: &Node, name: &str, extra: &[&str]) -> Ran {
+fn remove_secret(node: &Node, name: &str, extra: &[&str]) -> CommandOutput {
     node.orca(&[&["secrets", "rm", name, "--project", node.project()], extra].concat())
 }
 
@@ -401,7 +404,7 @@ fn a_rotation_without_a_project_covers_every_scope_that_the_caller_may_change() 
     let token = node.json(&create)["token"].as_str().unwrap().to_owned();
     let mut command = node.command();
     command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string()).args(["secrets", "rotate"]);
-    Running::start(command, b"").end().succeeded();
+    Running::start(command, b"").wait().succeeded();
     assert_eq!(rotated_scopes(&node), ["@global", node.project(), node.project()]);
 }
 
@@ -417,6 +420,6 @@ fn a_template_suggests_generating_its_secret_in_its_own_project() {
     for project in ["blog", "shop"] {
         let file = format!("{project}/service.toml");
         let set = format!("orca secrets generate POSTGRES_PASSWORD --project {project}");
-        node.orca(&["init", "postgres", "--file", &file]).succeeded().says(&[&set]);
+        node.orca(&["init", "postgres", "--file", &file]).succeeded().assert_stderr_contains(&[&set]);
     }
 }

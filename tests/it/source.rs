@@ -22,7 +22,7 @@ use rustls::ClientConfig;
 use self::builds::BuildLog;
 use self::workstation::{BARE_MACHINE, REMOVE_ORCA, Workstation};
 use crate::acceptance::clients::{Clients, Request, https, trusting};
-use crate::support::{Cluster, Ran, Running, WAIT_TIMEOUT, requires_machines, wait_until};
+use crate::support::{Cluster, CommandOutput, Running, WAIT_TIMEOUT, requires_machines, wait_until};
 
 const NODES: [u8; 3] = [1, 2, 3];
 const API: &str = "api.example.test";
@@ -76,7 +76,7 @@ fn two_commands_take_bare_machines_and_a_compose_project_to_https() {
 
     let replicas = shop.replicas("api", "id");
     shop.edit("api/server.js", "const version = 2;", "const version = ;");
-    shop.deploy().exited(1).says(&["SyntaxError"]);
+    shop.deploy().exited(1).assert_stderr_contains(&["SyntaxError"]);
     assert_eq!(shop.replicas("api", "id"), replicas, "a failed build replaces no replica");
     shop.assert_response(API, "GET /", "2 ");
     writers.check("a failed build");
@@ -109,20 +109,20 @@ impl Shop {
             "node add root@host1 anna@host2 root@host3 -y --acme-email ops@example.test --acme-directory {}",
             pebble.directory()
         );
-        workstation.orca(&add).exited(1).says(&["E: Failed to fetch", "repeat this command"]);
+        workstation.orca(&add).exited(1).assert_stderr_contains(&["E: Failed to fetch", "repeat this command"]);
         machines.shell(1, "test ! -e /etc/systemd/system/orca.service");
         machines.shell(2, "rm /root/offline");
-        workstation.orca(&add).succeeded().prints(&["n1", "n2", "n3"]);
+        workstation.orca(&add).succeeded().assert_stdout_contains(&["n1", "n2", "n3"]);
         machines.wait_for_voters(1, NODES.len());
         workstation.check_tokens_not_logged(&machines, 2);
         Shop { tls_config: trusting(&pebble.issuing_root()), pebble, machines, workstation, builds }
     }
 
-    fn deploy_first(&self) -> Ran {
+    fn deploy_first(&self) -> CommandOutput {
         let mut copy = Command::new("cp");
         let project = self.workstation.project();
         copy.arg("-RT").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("source/shop")).arg(&project);
-        Running::start(copy, b"").end().succeeded();
+        Running::start(copy, b"").wait().succeeded();
         let variables = format!("DB_PASSWORD=database-password\nLICENCE_KEY={LICENCE_KEY}\nRELEASE=1\n");
         fs::write(project.join(".env"), variables).unwrap();
 
@@ -149,7 +149,7 @@ impl Shop {
         deployed
     }
 
-    fn check_build_secret(&self, deployed: &Ran) {
+    fn check_build_secret(&self, deployed: &CommandOutput) {
         let hash = digest(&SHA256, LICENCE_KEY.as_bytes());
         let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         self.assert_response(WWW, "GET /licence.txt", &hash);
@@ -176,11 +176,11 @@ impl Shop {
              --env=NODE_EXTRA_CA_CERTS=/srv/root.pem orca-test/node:1 node socketio.js https://{API} 6",
             self.machines.machine(1).address()
         );
-        self.machines.run(3, &["sh", "-c", &client]).succeeded().prints(&["6 clients, 6 by WebSocket"]);
+        self.machines.run(3, &["sh", "-c", &client]).succeeded().assert_stdout_contains(&["6 clients, 6 by WebSocket"]);
     }
 
     #[track_caller]
-    fn deploy(&self) -> Ran {
+    fn deploy(&self) -> CommandOutput {
         self.workstation.orca("deploy")
     }
 

@@ -32,16 +32,16 @@ fn a_rebalance_drops_no_request_and_a_database_is_replaced_despite_idle_connecti
     assert_eq!((&plan["moves"][0]["service"], &plan["moves"][0]["to"]), (&"it/web".into(), &"n2".into()), "{plan}");
     assert_eq!(plan["fixed"][0]["reason"]["volume"], "data", "{plan}");
 
-    let shown = cluster.orca(1, &["rebalance"]).exited(2).says(&["pass -y"]).stdout;
+    let shown = cluster.orca(1, &["rebalance"]).exited(2).assert_stderr_contains(&["pass -y"]).stdout;
     assert!(shown.contains("n1 -> n2") && shown.contains("its volume `data` is on this node"), "{shown}");
     assert_eq!(replicas_per_node(&cluster), [2, 0]);
 
     // A low rate: after the move every request crosses the mesh, which is slow in a debug build on a busy machine.
     let load = Load::start(cluster.target(1, "web"), Rates { keep_alive: 10, close: 5, ..Rates::plain() });
-    load.go_on(20);
+    load.wait_for_responses(20);
     let result = &rebalance(&cluster, "-y")[1];
     assert_eq!((&result["outcome"], replicas_per_node(&cluster)), (&"done".into(), vec![1, 1]), "{result}");
-    load.go_on(20);
+    load.wait_for_responses(20);
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{:?}", tally.failures().next());
     assert_eq!(rebalance(&cluster, "-y")[1]["outcome"], "unchanged");

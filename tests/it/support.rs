@@ -40,14 +40,14 @@ mod web;
 mod webhook;
 
 pub use cluster::Cluster;
-pub use collector::{Collector, Logged};
+pub use collector::{Collector, LogRecord};
 pub use diagnosis::{Cause, Diagnosis};
-pub use dialog::Dialog;
+pub use dialog::ExecSession;
 pub use docker::{container_ids, docker, started_at};
 pub use engine::Engine;
 pub use load::{Kind, Load, Outcome, Rates, Tally};
-pub use node::{Answer, Node, Setup, container, module, orca_binary, probe, request, signal};
-pub use process::{Ran, Running};
+pub use node::{HttpResponse, Node, Setup, container, module, orca_binary, probe, request, signal};
+pub use process::{CommandOutput, Running};
 pub use recorder::Recorder;
 pub use registry::{PASSWORD_HASH, Registry};
 pub use terminal::Terminal;

@@ -9,7 +9,7 @@ mod support;
 use orca_test_bed::Init;
 use serde_json::json;
 
-use crate::support::{Cluster, Ran};
+use crate::support::{Cluster, CommandOutput};
 
 const NODES: [u8; 3] = [1, 2, 3];
 
@@ -99,12 +99,12 @@ fn n8n_keeps_its_owner_through_a_restart_and_a_restore() {
 
     project.back_up("n8n");
     project.orca(&["restart"], "n8n").succeeded();
-    post_json(&project, 2, "/rest/login", &login).succeeded().prints(&[email]);
+    post_json(&project, 2, "/rest/login", &login).succeeded().assert_stdout_contains(&[email]);
     project.orca(&["backup", "restore"], "n8n").succeeded();
-    post_json(&project, 3, "/rest/login", &login).succeeded().prints(&[email]);
+    post_json(&project, 3, "/rest/login", &login).succeeded().assert_stdout_contains(&[email]);
 }
 
-fn post_json(project: &Project<'_>, node: u8, path: &str, body: &str) -> Ran {
+fn post_json(project: &Project<'_>, node: u8, path: &str, body: &str) -> CommandOutput {
     project.curl(node, path, &["--header", "Content-Type: application/json", "--data", body])
 }
 
@@ -153,7 +153,13 @@ fn check_database(machines: &Cluster, database: &Database) {
 }
 
 /// Runs a statement from another container, as an application would.
-fn connect_to_database(project: &Project<'_>, service: &str, client: &str, password: &str, statement: &str) -> Ran {
+fn connect_to_database(
+    project: &Project<'_>,
+    service: &str,
+    client: &str,
+    password: &str,
+    statement: &str,
+) -> CommandOutput {
     let script = format!("PASSWORD={password}; echo \"$0\" | {client}");
     project.machines.orca(1, &["run", &project.service(service), "--", "sh", "-c", &script, statement])
 }
@@ -162,7 +168,10 @@ fn check_wordpress(machines: &Cluster) {
     let project = Project::deploy(machines, "wordpress");
     let form = "weblog_title=first&user_name=ann&admin_email=ann@example.test&blog_public=0\
                 &admin_password=template-test&admin_password2=template-test";
-    project.curl(1, "/wp-admin/install.php?step=2", &["--data", form]).succeeded().prints(&["Success!"]);
+    project
+        .curl(1, "/wp-admin/install.php?step=2", &["--data", form])
+        .succeeded()
+        .assert_stdout_contains(&["Success!"]);
     let services = ["db", "wordpress"];
 
     write_note(&project, "first");
@@ -225,7 +234,7 @@ impl<'a> Project<'a> {
     #[track_caller]
     fn back_up(&self, service: &str) {
         self.orca(&["backup", "create"], service).succeeded();
-        self.orca(&["backup", "drill"], service).succeeded().prints(&["restorable as of"]);
+        self.orca(&["backup", "drill"], service).succeeded().assert_stdout_contains(&["restorable as of"]);
     }
 
     #[track_caller]
@@ -234,14 +243,14 @@ impl<'a> Project<'a> {
     }
 
     /// Sends a request through the proxy of a node.
-    fn curl(&self, node: u8, path: &str, options: &[&str]) -> Ran {
+    fn curl(&self, node: u8, path: &str, options: &[&str]) -> CommandOutput {
         let url = format!("http://{}{path}", self.machines.machine(node).address());
         let curl = ["curl", "--silent", "--show-error", "--fail-with-body", "--max-time", "120", url.as_str()];
         self.machines.run(node, &[curl.as_slice(), options].concat())
     }
 
     /// Runs a command for a service, or for the whole project if `service` is empty.
-    fn orca(&self, command: &[&str], service: &str) -> Ran {
+    fn orca(&self, command: &[&str], service: &str) -> CommandOutput {
         let service = self.service(service);
         self.machines.orca(1, &[command, &["-y", service.as_str()]].concat())
     }

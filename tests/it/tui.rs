@@ -15,42 +15,42 @@ fn the_dashboard_shows_a_service_and_its_logs_and_leaves_the_terminal_as_it_was(
     node.deploy(&probe("other", "")).succeeded();
     let terminal = Terminal::open(node.command());
     let orca = orca_binary().display().to_string();
-    terminal.runs("stty -g >before; echo begun with $?");
-    terminal.sees("begun with 0");
+    terminal.run_line("stty -g >before; echo begun with $?");
+    terminal.wait_for_text("begun with 0");
 
-    terminal.runs(&format!("{orca} tui; echo ended with $?"));
-    terminal.sees(&node.name("web"));
-    terminal.sees("running");
+    terminal.run_line(&format!("{orca} tui; echo ended with $?"));
+    terminal.wait_for_text(&node.name("web"));
+    terminal.wait_for_text("running");
     assert_eq!(terminal.flags(), "1 0");
 
-    terminal.types("/web");
+    terminal.type_text("/web");
     wait_until("the other service filtered out", WAIT_TIMEOUT, || !terminal.screen().contains(&node.name("other")));
-    terminal.presses("Enter");
-    terminal.types("l");
-    terminal.sees(&format!("Logs of {}", node.name("web")));
-    terminal.presses("Escape");
-    terminal.sees("Services");
+    terminal.press_key("Enter");
+    terminal.type_text("l");
+    terminal.wait_for_text(&format!("Logs of {}", node.name("web")));
+    terminal.press_key("Escape");
+    terminal.wait_for_text("Services");
 
     // A service deployed meanwhile appears automatically.
-    terminal.presses("Escape");
+    terminal.press_key("Escape");
     node.deploy(&probe("late", "")).succeeded();
-    terminal.sees(&node.name("late"));
-    terminal.runs(":q");
-    terminal.sees("ended with 0");
-    terminal.sees("begun with 0");
+    terminal.wait_for_text(&node.name("late"));
+    terminal.run_line(":q");
+    terminal.wait_for_text("ended with 0");
+    terminal.wait_for_text("begun with 0");
 
     // The same applies if another process terminates it.
-    terminal.runs(&format!("{orca} tui; echo ended with $?"));
-    terminal.sees("Services");
+    terminal.run_line(&format!("{orca} tui; echo ended with $?"));
+    terminal.wait_for_text("Services");
     let pid = terminal.tmux(&["display-message", "-p", "#{pane_pid}"]);
     let children = format!("/proc/{0}/task/{0}/children", pid.trim());
     let child = std::fs::read_to_string(children).unwrap();
     crate::support::signal(child.trim().parse().unwrap(), "TERM");
-    terminal.sees("ended with 130");
+    terminal.wait_for_text("ended with 130");
     assert_eq!(terminal.flags(), "0 1");
 
-    terminal.runs("stty -g >after; echo restored with $?");
-    terminal.sees("restored with 0");
+    terminal.run_line("stty -g >after; echo restored with $?");
+    terminal.wait_for_text("restored with 0");
     assert_eq!(read_terminal_modes(&node, "before"), read_terminal_modes(&node, "after"));
 }
 
@@ -62,7 +62,7 @@ fn read_terminal_modes(node: &Node, name: &str) -> String {
 fn without_a_terminal_the_dashboard_suggests_another_command() {
     let node = Node::prepare(Default::default());
     let refused = node.orca(&["tui"]).exited(2);
-    refused.says(&["needs a terminal", "orca status"]);
+    refused.assert_stderr_contains(&["needs a terminal", "orca status"]);
 }
 
 #[test]
@@ -77,57 +77,57 @@ fn the_dashboard_manages_webhooks_exports_toml_drains_and_switches_contexts() {
     let terminal = Terminal::dashboard(node.command());
 
     // The exported file includes the dependency, and deploying it changes nothing.
-    terminal.runs(&format!("/{}", node.name("web")));
-    terminal.types("y");
-    terminal.sees("[[service]]");
-    terminal.runs(":write exported");
-    terminal.sees("wrote exported/service.toml");
+    terminal.run_line(&format!("/{}", node.name("web")));
+    terminal.type_text("y");
+    terminal.wait_for_text("[[service]]");
+    terminal.run_line(":write exported");
+    terminal.wait_for_text("wrote exported/service.toml");
     let revision = node.status("web")["revision"].clone();
     node.orca(&["deploy", "-y", "-f", node.directory().join("exported").to_str().unwrap()]).succeeded();
     assert_eq!(node.status("web")["revision"], revision);
 
-    terminal.runs(":charts web");
-    terminal.sees("Latency p99");
+    terminal.run_line(":charts web");
+    terminal.wait_for_text("Latency p99");
 
-    terminal.runs(":webhooks");
-    terminal.sees("No webhooks");
-    terminal.types("amyorg/web");
-    (0..3).for_each(|_| terminal.presses("Tab"));
-    terminal.runs("web");
-    terminal.sees("Secret (shown only once)");
+    terminal.run_line(":webhooks");
+    terminal.wait_for_text("No webhooks");
+    terminal.type_text("amyorg/web");
+    (0..3).for_each(|_| terminal.press_key("Tab"));
+    terminal.run_line("web");
+    terminal.wait_for_text("Secret (shown only once)");
     let created = list_webhooks(&node)[0].clone();
-    terminal.runs(":webhooks");
-    terminal.sees("no push yet");
-    terminal.types("e");
-    terminal.presses("Tab");
-    terminal.presses("C-u");
-    terminal.runs("release");
-    terminal.sees("was changed");
+    terminal.run_line(":webhooks");
+    terminal.wait_for_text("no push yet");
+    terminal.type_text("e");
+    terminal.press_key("Tab");
+    terminal.press_key("C-u");
+    terminal.run_line("release");
+    terminal.wait_for_text("was changed");
     let edited = list_webhooks(&node)[0].clone();
     assert_eq!((edited["branch"].as_str(), &edited["url"]), (Some("release"), &created["url"]));
 
-    terminal.types("t");
-    terminal.sees("replaces all replicas");
-    terminal.types("qTy");
-    terminal.sees("was triggered");
-    terminal.presses("Enter");
-    terminal.sees("Deliveries of");
-    terminal.sees(&format!("redeployed {}", node.name("web")));
-    terminal.types("q");
-    terminal.presses("C-d");
-    terminal.types("y");
-    terminal.sees("No webhooks");
+    terminal.type_text("t");
+    terminal.wait_for_text("replaces all replicas");
+    terminal.type_text("qTy");
+    terminal.wait_for_text("was triggered");
+    terminal.press_key("Enter");
+    terminal.wait_for_text("Deliveries of");
+    terminal.wait_for_text(&format!("redeployed {}", node.name("web")));
+    terminal.type_text("q");
+    terminal.press_key("C-d");
+    terminal.type_text("y");
+    terminal.wait_for_text("No webhooks");
 
-    terminal.runs(":nodes");
-    terminal.types("Dy");
-    terminal.sees("alive, drain");
-    terminal.types("Uy");
-    terminal.sees("accepts replicas again");
+    terminal.run_line(":nodes");
+    terminal.type_text("Dy");
+    terminal.wait_for_text("alive, drain");
+    terminal.type_text("Uy");
+    terminal.wait_for_text("accepts replicas again");
 
-    terminal.runs(":context missing");
-    terminal.sees("there is no context `missing`");
-    terminal.runs(":context second");
-    terminal.sees(&other.name("remote"));
+    terminal.run_line(":context missing");
+    terminal.wait_for_text("there is no context `missing`");
+    terminal.run_line(":context second");
+    terminal.wait_for_text(&other.name("remote"));
     assert!(!terminal.screen().contains(&node.name("web")));
 
     // Other commands still use the first cluster.
@@ -153,28 +153,28 @@ fn the_dashboard_backs_up_and_restores_a_volume_and_runs_a_job() {
     std::fs::write(volume_file(&node), "original").unwrap();
     let terminal = Terminal::dashboard(node.command());
 
-    terminal.runs(":jobs");
-    terminal.sees("on demand");
-    terminal.types("xy");
-    terminal.sees("ago: succeeded");
+    terminal.run_line(":jobs");
+    terminal.wait_for_text("on demand");
+    terminal.type_text("xy");
+    terminal.wait_for_text("ago: succeeded");
 
-    terminal.runs(":volumes");
-    terminal.sees(&node.name("data"));
-    terminal.types("by");
-    terminal.sees(&format!("Backup of {} finished", node.name("web")));
-    terminal.sees(&format!("{}: backup", node.name("data")));
+    terminal.run_line(":volumes");
+    terminal.wait_for_text(&node.name("data"));
+    terminal.type_text("by");
+    terminal.wait_for_text(&format!("Backup of {} finished", node.name("web")));
+    terminal.wait_for_text(&format!("{}: backup", node.name("data")));
     std::fs::write(volume_file(&node), "overwritten").unwrap();
-    terminal.runs(":restore web");
-    terminal.types("y");
-    terminal.sees(&format!("Restore of {} finished", node.name("web")));
+    terminal.run_line(":restore web");
+    terminal.type_text("y");
+    terminal.wait_for_text(&format!("Restore of {} finished", node.name("web")));
     assert_eq!(std::fs::read_to_string(volume_file(&node)).unwrap(), "original");
 
     // An unmounted disk leaves an empty mount point.
     std::fs::rename(&repository, node.directory().join("elsewhere")).unwrap();
     std::fs::create_dir(&repository).unwrap();
-    terminal.types("By");
-    terminal.sees("Backup of all volumes failed");
-    terminal.runs(":services");
+    terminal.type_text("By");
+    terminal.wait_for_text("Backup of all volumes failed");
+    terminal.run_line(":services");
     wait_until("a finding on the main screen", WAIT_TIMEOUT, || {
         let screen = terminal.screen();
         screen.split_once("Services").is_some_and(|(banner, _)| banner.contains("the backup of"))

@@ -15,7 +15,9 @@ use std::path::PathBuf;
 use orca_cluster::plan::version::RAISE_AFTER;
 use orca_config::toml::{SourceFile, project};
 use serde_json::Value;
-use support::{Load, Node, Ran, Rates, Running, Setup, WAIT_TIMEOUT, orca_binary, probe, wait_for, wait_until};
+use support::{
+    CommandOutput, Load, Node, Rates, Running, Setup, WAIT_TIMEOUT, orca_binary, probe, wait_for, wait_until,
+};
 
 /// A key of cluster version 3.
 const NEW_KEY: &str = "deploy.min_healthy_secs = 1";
@@ -100,7 +102,7 @@ fn cluster_version(node: &Node) -> Value {
     status(node)["nodes"][0]["cluster_version"].clone()
 }
 
-fn deploy_new_key(node: &Node, replicas: u32) -> Ran {
+fn deploy_new_key(node: &Node, replicas: u32) -> CommandOutput {
     node.deploy(&probe("web", &format!("replicas = {replicas}\n{NEW_KEY}")))
 }
 
@@ -111,7 +113,7 @@ fn project_with_new_key(name: &str) -> String {
 }
 
 #[track_caller]
-fn assert_refused(output: &Ran, part: &str) {
+fn assert_refused(output: &CommandOutput, part: &str) {
     let words: Vec<&str> = output.stderr.split_whitespace().collect();
     assert!(output.code != 0 && words.join(" ").contains(part), "expected a refusal with `{part}`: {output}");
 }
@@ -160,7 +162,10 @@ fn main() {
     for node in &nodes[..3] {
         assert_refused(&deploy_new_key(node, 4), "the cluster is at version 2: an older orca runs on n4");
     }
-    nodes[0].orca(&["nodes"]).succeeded().prints(&["raised to 3 when the new version of Orca runs on n4"]);
+    nodes[0]
+        .orca(&["nodes"])
+        .succeeded()
+        .assert_stdout_contains(&["raised to 3 when the new version of Orca runs on n4"]);
 
     eprintln!("every server can be downgraded after a new leader has written a rollout and a snapshot");
     nodes[0].deploy(&probe("web", "replicas = 4\n[service.env]\nVERSION = \"second\"")).succeeded();
@@ -188,7 +193,7 @@ fn main() {
         let was_leader = leader(&nodes) == index;
         orca.hand_over(&mut nodes, index);
         assert!(!was_leader || leader(&nodes) != index, "a leader passes on its leadership");
-        loads.iter().for_each(|load| load.go_on(10));
+        loads.iter().for_each(|load| load.wait_for_responses(10));
     }
     wait_until("cluster version 3", WAIT_TIMEOUT, || cluster_version(&nodes[0]) == 3);
 
@@ -214,7 +219,7 @@ fn main() {
     eprintln!("the old CLI still works");
     orca.with_binary(Binary::Released, || {
         assert_eq!(nodes[0].status("web")["ready"], 4);
-        nodes[0].orca(&["events"]).succeeded().prints(&["cluster version raised from 2 to 3"]);
+        nodes[0].orca(&["events"]).succeeded().assert_stdout_contains(&["cluster version raised from 2 to 3"]);
     });
 
     eprintln!("an old binary is refused: at join, at attach and by its own store");
@@ -228,7 +233,7 @@ fn main() {
         join.args(["join", &nodes[1].control().to_string(), "--token", &token, "--agent", "--name", "n5"]);
         join.args(["--listen", &listen.to_string(), "--http", &new_node.proxy().to_string()]);
         join.arg("--data-dir").arg(new_node.data_dir());
-        Running::start(join, b"").end()
+        Running::start(join, b"").wait()
     });
     assert_refused(&joined, TOO_OLD);
 

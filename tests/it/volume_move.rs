@@ -49,8 +49,8 @@ fn a_volume_keeps_its_data_through_moves_a_lost_node_and_its_return() {
     cluster
         .orca(1, &["volume", "move", "db", "--to", "n2", "-y"])
         .exited(6)
-        .says(&["n2 cannot take", "orca undrain n2"]);
-    cluster.orca(1, &["volume", "rm", "data", "-y"]).exited(6).says(&["in use by it/db"]);
+        .assert_stderr_contains(&["n2 cannot take", "orca undrain n2"]);
+    cluster.orca(1, &["volume", "rm", "data", "-y"]).exited(6).assert_stderr_contains(&["in use by it/db"]);
     cluster.orca(1, &["undrain", "n2"]).succeeded();
 
     let describe = "stat -c '%n %a %u:%g %h %y' rows twin; sha256sum rows";
@@ -60,7 +60,10 @@ fn a_volume_keeps_its_data_through_moves_a_lost_node_and_its_return() {
     // A container that Orca does not manage could write after the final copy.
     let other = ["docker", "run", "--detach", "--name=other", "--volume=orca-it.data:/data", "orca-test/app:1"];
     cluster.run(1, &other).succeeded();
-    cluster.orca(1, &["volume", "move", "db", "--to", "n2", "-y"]).exited(1).says(&["the container other still uses"]);
+    cluster
+        .orca(1, &["volume", "move", "db", "--to", "n2", "-y"])
+        .exited(1)
+        .assert_stderr_contains(&["the container other still uses"]);
     cluster.run(1, &["docker", "rm", "--force", "other"]).succeeded();
     wait_for_copies(&cluster, &["n1 ready 1"]);
     assert_eq!(docker_list(&cluster, 2, "volume"), "", "the incomplete copy is deleted");
@@ -75,13 +78,19 @@ fn a_volume_keeps_its_data_through_moves_a_lost_node_and_its_return() {
 
     // Moving the volume back does not reuse the superseded copy.
     in_volume(&cluster, 2, "echo newer >later");
-    cluster.orca(1, &["drain", "n2", "--detach"]).succeeded().says(&["it/data (it/db)", "--move-volumes"]);
-    cluster.orca(1, &["drain", "n2"]).exited(9).says(&["n2 still runs it/db"]);
+    cluster
+        .orca(1, &["drain", "n2", "--detach"])
+        .succeeded()
+        .assert_stderr_contains(&["it/data (it/db)", "--move-volumes"]);
+    cluster.orca(1, &["drain", "n2"]).exited(9).assert_stderr_contains(&["n2 still runs it/db"]);
     cluster.orca(1, &["drain", "n2", "--move-volumes"]).succeeded();
     assert_eq!(copies(&cluster), ["n1 ready 3", "n1 superseded 1", "n2 superseded 2"]);
     assert_eq!(in_volume(&cluster, 1, "cat later"), "newer\n");
 
-    cluster.orca(1, &["volume", "rm", "data", "--retained"]).exited(2).says(&["orca-it.data on n2", "pass -y"]);
+    cluster
+        .orca(1, &["volume", "rm", "data", "--retained"])
+        .exited(2)
+        .assert_stderr_contains(&["orca-it.data on n2", "pass -y"]);
     cluster.orca(1, &["volume", "rm", "data", "--retained", "-y"]).succeeded();
     wait_for_copies(&cluster, &["n1 ready 3"]);
     assert_eq!(docker_list(&cluster, 2, "volume"), "");
@@ -95,7 +104,7 @@ fn a_volume_keeps_its_data_through_moves_a_lost_node_and_its_return() {
     cluster.orca(1, &["volume", "move", "db", "--to", "n2", "-y"]).succeeded();
     cluster.machine(2).kill(Part::Machine).unwrap();
     let restore = ["backup", "restore", "db", "--node", "n1", "-y"];
-    cluster.orca(1, &restore).exited(6).says(&["orca node rm n2 --force"]);
+    cluster.orca(1, &restore).exited(6).assert_stderr_contains(&["orca node rm n2 --force"]);
     cluster.orca(1, &["node", "rm", "n2", "--force", "-y"]).succeeded();
     assert_eq!(copies(&cluster)[0], "removed lost 4");
 

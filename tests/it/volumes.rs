@@ -77,10 +77,10 @@ fn an_image_volume_is_kept_from_its_first_file_until_a_command_deletes_it() {
     assert!(!exists(&empty));
 
     write(&node, "db", "/store/row");
-    node.orca(&["scale", "-y", &name, "2"]).exited(6).says(&["/store", "--allow-empty-volumes"]);
+    node.orca(&["scale", "-y", &name, "2"]).exited(6).assert_stderr_contains(&["/store", "--allow-empty-volumes"]);
     node.orca(&["restart", &name]).succeeded();
     assert_eq!(node.text("db", "/file?/store/row"), "a line\n");
-    node.orca(&["status", &name]).succeeded().prints(&["pinned", "ephemeral_paths = [\"/store\"]"]);
+    node.orca(&["status", &name]).succeeded().assert_stdout_contains(&["pinned", "ephemeral_paths = [\"/store\"]"]);
     node.orca(&["plan", "--exit-code", "-f", node.write(&file).to_str().unwrap()]).succeeded();
 
     node.orca(&["rm", "-y", &name]).succeeded();
@@ -90,7 +90,7 @@ fn an_image_volume_is_kept_from_its_first_file_until_a_command_deletes_it() {
 
     let image_volume = node.json(&["volume", "ls"])["volumes"][0]["name"].as_str().unwrap().to_owned();
     let named = format!("{file}\nvolume = {{ name = \"store\", path = \"/store\" }}");
-    node.deploy(&named).exited(6).says(&[&image_volume]);
+    node.deploy(&named).exited(6).assert_stderr_contains(&[&image_volume]);
     node.orca(&["volume", "rename", &image_volume, "store"]).succeeded();
 
     let moved = format!("moved-{}", node.project());
@@ -148,7 +148,7 @@ fn a_service_waits_for_a_missing_volume_until_it_is_removed() {
     docker(&["volume", "rm", &volume]);
 
     let remove = format!("orca volume rm {}/data", node.project());
-    node.orca(&["start", &name]).exited(8).says(&["is missing", &remove]);
+    node.orca(&["start", &name]).exited(8).assert_stderr_contains(&["is missing", &remove]);
     wait_until("the waiting replica to go", WAIT_TIMEOUT, || {
         node.status("db")["replicas"].as_array().is_some_and(Vec::is_empty)
     });

@@ -22,15 +22,17 @@ fn a_deploy_waits_for_the_verdict_on_its_canary_whatever_other_users_do() {
     let node = Node::start();
     let name = node.name("web");
     node.deploy(&web(1, "")).succeeded();
-    node.deploy_with(&web(2, ""), &["--timeout", "1s"]).exited(9).says(&["continues in the background"]);
+    node.deploy_with(&web(2, ""), &["--timeout", "1s"])
+        .exited(9)
+        .assert_stderr_contains(&["continues in the background"]);
     let terminated = start_canary(&node, &web(2, ""));
     signal(terminated.id(), "TERM");
-    terminated.end().exited(9).says(&["continues in the background"]);
+    terminated.wait().exited(9).assert_stderr_contains(&["continues in the background"]);
 
     let accepted = start_canary(&node, &web(2, ""));
     node.orca(&["scale", &name, "2"]).succeeded();
     let load = Load::start(node.target("web").path("/version"), Rates::plain());
-    accepted.end().succeeded();
+    accepted.wait().succeeded();
     load.stop();
     assert_eq!(node.text("web", "/version"), "2");
 
@@ -41,7 +43,7 @@ fn a_deploy_waits_for_the_verdict_on_its_canary_whatever_other_users_do() {
         !rejected.is_running()
     });
 
-    rejected.end().exited(7).says(&["the canary", "rolled back"]);
+    rejected.wait().exited(7).assert_stderr_contains(&["the canary", "rolled back"]);
     assert_eq!(node.text("web", "/version"), "2");
 }
 
@@ -65,7 +67,7 @@ fn a_deploy_outlasts_the_leader_that_accepted_it() {
     });
 
     nodes[other].orca(&["promote", &nodes[other].name("web")]).succeeded();
-    deploy.end().succeeded();
+    deploy.wait().succeeded();
 }
 
 /// The index of the leader and the list of nodes, or `None` while there is no leader.

@@ -71,7 +71,9 @@ fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli()
     assert_eq!(admin.send("POST", &scale, &key).0, 200);
     wait_until("two ready replicas", WAIT_TIMEOUT, || node.status("web")["ready"] == 2);
 
-    node.orca(&["web", "--port", &address.port().to_string()]).exited(1).says(&["cannot listen", "--port"]);
+    node.orca(&["web", "--port", &address.port().to_string()])
+        .exited(1)
+        .assert_stderr_contains(&["cannot listen", "--port"]);
     signal(admin.process.id(), "INT");
-    admin.process.end().exited(130);
+    admin.process.wait().exited(130);
 }

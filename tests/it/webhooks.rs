@@ -529,7 +529,7 @@ fn a_pull_request_has_a_preview_until_it_is_closed_and_a_fork_has_none() {
     let node = Node::start();
     node.deploy(&container("web", "1", "")).succeeded();
     let add = ["webhooks", "add", "myorg/web", "--previews", node.project()];
-    node.orca(&add).exited(2).says(&["would change nothing"]);
+    node.orca(&add).exited(2).assert_stderr_contains(&["would change nothing"]);
     let hook = node.json(&[&add[..], &["--image", "web=orca-test/app:{number}"]].concat());
     let url = hook["url"].as_str().unwrap();
     let secret = hook["secret"].as_str().unwrap();
@@ -545,7 +545,7 @@ fn a_pull_request_has_a_preview_until_it_is_closed_and_a_fork_has_none() {
     assert_eq!(send_pull_request_event(&node, url, secret, "closed", 2, 1).0, 202);
     wait_until("the removal", WAIT_TIMEOUT, || preview_count(&node) == 0);
     assert_eq!(send_pull_request_event(&node, url, secret, "opened", 1, 1).0, 200, "a replay does not create it again");
-    node.orca(&["webhooks", "list"]).succeeded().prints(&["pull request 2: closed; removed"]);
+    node.orca(&["webhooks", "list"]).succeeded().assert_stdout_contains(&["pull request 2: closed; removed"]);
 }
 
 /// Delivers an event for pull request 2, whose branch is in the repository with the ID `source`. The base has ID 1.

@@ -181,9 +181,9 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
             let (name, replicas) = arguments.split_once(' ').expect("scale web 3");
             Command::Scale { service: service(name, world), replicas: replicas.parse().expect("a number") }
         }
-        "drain" => Command::SetNodeDuty { node: node(world, arguments), duty: Availability::Drain },
-        "undrain" => Command::SetNodeDuty { node: node(world, arguments), duty: Availability::Serve },
-        "leave" => Command::SetNodeDuty { node: node(world, arguments), duty: Availability::Leave },
+        "drain" => Command::SetNodeAvailability { node: node(world, arguments), availability: Availability::Drain },
+        "undrain" => Command::SetNodeAvailability { node: node(world, arguments), availability: Availability::Serve },
+        "leave" => Command::SetNodeAvailability { node: node(world, arguments), availability: Availability::Leave },
         // Runs a job or, with more words, that command next to a service.
         "run" => {
             let (name, command) = arguments.split_once(' ').unwrap_or((arguments, ""));

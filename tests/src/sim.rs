@@ -622,7 +622,7 @@ impl World {
                     .get(&placement.node)
                     .and_then(|node| node.reconciler.as_ref())
                     .and_then(|reconciler| Some(reconciler.observed().0.get(&id)?.phase))
-                    .map_or("unheard of", orca_model::diagnosis::phase_word);
+                    .map_or("unheard of", orca_model::diagnosis::phase_label);
 
                 let suffix = match placement.state {
                     PlacementState::Serve => "",
@@ -650,7 +650,7 @@ impl World {
 
     fn undrain_nodes(&mut self) {
         for node in self.nodes.keys().copied().collect::<Vec<_>>() {
-            self.command(Command::SetNodeDuty { node, duty: Availability::Serve });
+            self.command(Command::SetNodeAvailability { node, availability: Availability::Serve });
         }
     }
 

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use orca_model::id::ServiceName;
-use orca_model::report::module_memory::{ModuleMemory, ModuleMemoryUse, PartId, RefusedMemory};
+use orca_model::report::module_memory::{ModuleMemory, ModuleMemoryUse, RefusedMemory, ShareId};
 use orca_model::resource::Memory;
 use tokio::sync::oneshot;
 
@@ -35,7 +35,7 @@ struct BudgetState {
 
 /// A request for memory that is queued until the memory is available.
 struct Waiter {
-    share: PartId,
+    share: ShareId,
     bytes: u64,
     /// Receives the charge. The channel is closed if the waiter was cancelled.
     sender: oneshot::Sender<Charge>,
@@ -44,13 +44,13 @@ struct Waiter {
 /// One replica's access to its service's share of the budget.
 pub(super) struct BudgetShare {
     budget: Budget,
-    id: PartId,
+    id: ShareId,
 }
 
 /// The memory charged to one instance. Dropping it releases the charge, so it must outlive the memory.
 pub(super) struct Charge {
     budget: Budget,
-    share: PartId,
+    share: ShareId,
     bytes: AtomicU64,
 }
 
@@ -86,7 +86,7 @@ impl Budget {
                 return;
             }
             state.last_warned_at = Some(std::time::Instant::now());
-            (state.memory.total(), state.memory.most())
+            (state.memory.total(), state.memory.service_max())
         };
 
         tracing::warn!(
@@ -100,11 +100,11 @@ impl Budget {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn release(&self, share: PartId, bytes: u64) {
+    fn release(&self, share: ShareId, bytes: u64) {
         let mut grants = Vec::new();
         {
             let mut state = self.lock();
-            state.memory.give_back(share, bytes);
+            state.memory.release(share, bytes);
             state.serve_waiters(self, &mut grants);
         }
         deliver_grants(grants);
@@ -127,7 +127,7 @@ impl BudgetState {
             return;
         }
 
-        let mut blocked_shares: Vec<PartId> = Vec::new();
+        let mut blocked_shares: Vec<ShareId> = Vec::new();
         let mut is_common_pool_exhausted = false;
         let mut still_waiting = VecDeque::with_capacity(self.waiters.len());
         for waiter in std::mem::take(&mut self.waiters) {
@@ -135,8 +135,8 @@ impl BudgetState {
                 continue;
             }
             let Waiter { share, bytes, .. } = waiter;
-            let is_next =
-                !blocked_shares.contains(&share) && (!is_common_pool_exhausted || self.memory.fits_own(share, bytes));
+            let is_next = !blocked_shares.contains(&share)
+                && (!is_common_pool_exhausted || self.memory.fits_guaranteed_share(share, bytes));
             if is_next && self.memory.take(share, bytes) {
                 grants.push((waiter.sender, Charge { budget: budget.clone(), share, bytes: bytes.into() }));
             } else {
@@ -150,9 +150,10 @@ impl BudgetState {
     }
 
     /// Takes memory without overtaking waiters for the same memory.
-    fn take_in_order(&mut self, share: PartId, bytes: u64) -> bool {
+    fn take_in_order(&mut self, share: ShareId, bytes: u64) -> bool {
         let is_next = self.waiters.is_empty()
-            || (self.memory.fits_own(share, bytes) && self.waiters.iter().all(|waiter| waiter.share != share));
+            || (self.memory.fits_guaranteed_share(share, bytes)
+                && self.waiters.iter().all(|waiter| waiter.share != share));
         is_next && self.memory.take(share, bytes)
     }
 }
@@ -178,7 +179,7 @@ impl BudgetShare {
     pub(super) async fn wait(&self, bytes: u64) -> Option<Charge> {
         let receiver = {
             let mut state = self.budget.lock();
-            if bytes > state.memory.most().0 {
+            if bytes > state.memory.service_max().0 {
                 return None;
             }
             if state.take_in_order(self.id, bytes) {
@@ -195,7 +196,7 @@ impl BudgetShare {
     /// The memory limits of the service and of all modules together.
     pub(super) fn limits(&self) -> (Memory, Memory) {
         let state = self.budget.lock();
-        (state.memory.most(), state.memory.total())
+        (state.memory.service_max(), state.memory.total())
     }
 
     fn new_charge(&self, bytes: u64) -> Charge {

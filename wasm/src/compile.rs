@@ -59,10 +59,10 @@ const STDERR_BYTES_MAX: u64 = 4 << 10;
 #[derive(Debug, Clone)]
 pub enum Compiler {
     /// In this process, without limits: for tests and measurements.
-    Here,
+    InProcess,
     /// In a child process: `program` with [`COMPILER_ARGUMENT`]. `available_memory` is read before each module to set
     /// the limit.
-    Apart { program: PathBuf, threads: usize, available_memory: fn() -> Memory },
+    ChildProcess { program: PathBuf, threads: usize, available_memory: fn() -> Memory },
 }
 
 /// The reason why a module could not be compiled.
@@ -97,7 +97,7 @@ pub enum CompileError {
 
 impl CompileError {
     /// Whether the cause is a temporary shortage on the node instead of an invalid module.
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             CompileError::TimedOut | CompileError::Killed | CompileError::Spawn(_) => true,
             CompileError::Invalid(_)
@@ -171,7 +171,7 @@ impl Compilers {
 
     async fn compile_in(&self, pool: &CompilerPool, bytes: &Bytes) -> Result<Vec<u8>, CompileError> {
         let (program, threads, available) = match &self.compiler {
-            Compiler::Here => {
+            Compiler::InProcess => {
                 let engine = self.engine.clone();
                 let bytes = bytes.clone();
                 let compiling = self.runtime.spawn_blocking(move || compile(&engine, &bytes));
@@ -181,7 +181,7 @@ impl Compilers {
                     Err(CompileFailure::OutOfMemory) => Err(CompileError::Memory(Memory(0))),
                 };
             }
-            Compiler::Apart { program, threads, available_memory } => (program, *threads, available_memory()),
+            Compiler::ChildProcess { program, threads, available_memory } => (program, *threads, available_memory()),
         };
 
         let memory = compile_memory(available, bytes.len() as u64);
@@ -511,8 +511,8 @@ mod tests {
     #[test]
     fn only_a_killed_compiler_is_a_transient_failure() {
         let error = |signal| classify_exit(Some(ExitStatus::from_raw(signal)), Memory(1 << 30), "broken pipe");
-        assert!(error(9).is_passing(), "{}", error(9));
-        assert!(!error(24).is_passing(), "{}", error(24));
-        assert!(!error(11).is_passing(), "{}", error(11));
+        assert!(error(9).is_transient(), "{}", error(9));
+        assert!(!error(24).is_transient(), "{}", error(24));
+        assert!(!error(11).is_transient(), "{}", error(11));
     }
 }

@@ -59,8 +59,8 @@ pub enum EngineError {
 pub enum LoadError {
     #[error("the module file cannot be read")]
     Read(#[source] io::Error),
-    #[error("the module does not match the deployed version: its digest is {found}, not {wanted}")]
-    Digest { wanted: String, found: String },
+    #[error("the module does not match the deployed version: its digest is {found}, not {expected}")]
+    Digest { expected: String, found: String },
     #[error("the module has {bytes} bytes; at most {MODULE_BYTES_MAX} are accepted")]
     TooLarge { bytes: usize },
     #[error(transparent)]
@@ -78,10 +78,10 @@ pub enum LoadError {
 
 impl LoadError {
     /// Whether a retry with the same module may succeed.
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             LoadError::Read(_) => true,
-            LoadError::Compile(error) => error.is_passing(),
+            LoadError::Compile(error) => error.is_transient(),
             LoadError::Digest { .. }
             | LoadError::TooLarge { .. }
             | LoadError::Deserialize(_)
@@ -262,7 +262,7 @@ impl Engine {
         };
         let found = digest_task.await.expect("a digest neither panics nor is cancelled");
         if found != expected {
-            return Err(LoadError::Digest { wanted: expected.to_owned(), found });
+            return Err(LoadError::Digest { expected: expected.to_owned(), found });
         }
         Ok(bytes)
     }
@@ -281,7 +281,7 @@ impl Engine {
     }
 
     /// The error that currently prevents caching of compiled modules.
-    pub fn cache_fault(&self) -> Option<String> {
+    pub fn cache_error(&self) -> Option<String> {
         self.0.cache.write_error()
     }
 

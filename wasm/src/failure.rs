@@ -156,7 +156,7 @@ fn is_runtime_frame(name: &str) -> bool {
 
 impl CallError {
     /// Whether it is certain that no code of the module has run.
-    pub fn precedes_run(&self) -> bool {
+    pub fn is_rejected_before_start(&self) -> bool {
         matches!(self, CallError::Busy { .. } | CallError::NodeBusy | CallError::NoMemory { .. })
     }
 }

@@ -18,7 +18,7 @@ const UNREFERENCED_BYTES_MAX: u64 = 512 << 20;
 const PARTIAL_FILE_AGE_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The digests of all modules that a desired state names.
-pub fn named(desired: &DesiredState) -> BTreeSet<String> {
+pub fn desired_digests(desired: &DesiredState) -> BTreeSet<String> {
     let modules = desired.replicas.values().filter_map(|replica| match &replica.workload {
         Workload::Module(module) => Some(module.digest.clone()),
         Workload::Container(_) => None,

@@ -555,7 +555,7 @@ mod tests {
     fn the_path_sent_to_a_service_is_normalized() {
         assert_eq!(normalize("/a/../b%2e;x?c=/../d").as_deref(), Ok("/b.;x?c=/../d"));
         assert_eq!(normalize("/a//b?x").as_deref(), Ok("/a//b?x"));
-        assert_eq!(normalize("/../b"), Err(PathProblem::Climbs));
+        assert_eq!(normalize("/../b"), Err(PathProblem::EscapesRoot));
         assert_eq!(normalize("/a%5cb").as_deref(), Ok("/a%5cb"));
     }
 }

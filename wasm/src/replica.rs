@@ -113,7 +113,7 @@ impl Engine {
 
 impl Module {
     /// A permit for one concurrent request, if one is available.
-    pub fn place(&self) -> Option<InstancePermit> {
+    pub fn try_acquire_permit(&self) -> Option<InstancePermit> {
         Arc::clone(&self.0.instances).try_acquire_owned().ok().map(InstancePermit)
     }
 

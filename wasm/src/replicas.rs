@@ -31,7 +31,7 @@ impl Replicas {
 impl Modules for Replicas {
     fn call(&self, replica: ReplicaId, request: Request<Body>, when_busy: WhenBusy) -> CallResult {
         let Some(module) = self.get(replica) else { return Err(Box::new(request)) };
-        let permit = module.place();
+        let permit = module.try_acquire_permit();
         if permit.is_none() && when_busy == WhenBusy::GiveBack {
             return Err(Box::new(request));
         }

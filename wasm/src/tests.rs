@@ -16,7 +16,7 @@ use orca_dataplane::{Body, BodyError, DataPlane, Modules, NoModules, Services, W
 use orca_model::id::{ReplicaId, Revision};
 use orca_model::network::overlay::{Overlay, TunnelKind};
 use orca_model::resource::Memory;
-use orca_model::route::{Absence, Backend, Reach, Tables, Upstream};
+use orca_model::route::{Backend, BackendLocation, NoBackendReason, Tables, Upstream};
 use orca_model::spec::{HostLimits, ModuleLimits};
 use orca_model::time::Timestamp;
 use tempfile::TempDir;
@@ -60,7 +60,7 @@ impl Fixture {
         let directory = tempfile::tempdir().expect("a directory");
         let runtime = runtime(NonZero::new(2).expect("two")).expect("a runtime");
         let cache = directory.path().join("cache");
-        let engine = Engine::with_tick_period(cache, runtime.handle().clone(), memory, Compiler::Here, period)
+        let engine = Engine::with_tick_period(cache, runtime.handle().clone(), memory, Compiler::InProcess, period)
             .expect("an engine");
         let logs = Logs::open(directory.path().join("logs"));
         Fixture { directory, runtime: Some(runtime), engine, logs }
@@ -441,7 +441,7 @@ async fn a_request_waits_for_memory_and_is_refused_if_none_is_released() {
 
     let charges = std::iter::from_fn(|| module.0.share.charge(instance_bytes)).collect::<Vec<_>>();
     let error = module.call(get("/version"), None).await.expect_err("the budget is exhausted");
-    assert!(matches!(error, CallError::NoMemory { .. }) && error.precedes_run(), "{error:?}");
+    assert!(matches!(error, CallError::NoMemory { .. }) && error.is_rejected_before_start(), "{error:?}");
     assert!(error.to_string().contains("share 16Mi"), "{error}");
     assert!(fixture.lines().is_empty(), "a line for each refused request would displace the module's output");
     assert!(matches!(orca_dataplane::ModuleError::from(&error), orca_dataplane::ModuleError::NodeMemory));
@@ -620,11 +620,13 @@ async fn proxy_with_modules(store: Vec<Option<SocketAddr>>, modules: Arc<dyn Mod
     };
 
     let module = store.contains(&None);
-    let backends =
-        store.into_iter().zip(1..).map(|(address, number)| backend(number, address.map_or(Reach::Module, Reach::Here)));
+    let backends = store
+        .into_iter()
+        .zip(1..)
+        .map(|(address, number)| backend(number, address.map_or(BackendLocation::Module, BackendLocation::Local)));
     let upstream = Upstream {
         backends: backends.collect(),
-        absence: Absence::Failing,
+        absence: NoBackendReason::Failing,
         response_timeout: WAIT_TIMEOUT,
         module,
         hold: None,
@@ -646,7 +648,7 @@ async fn proxy_with_modules(store: Vec<Option<SocketAddr>>, modules: Arc<dyn Mod
     plane
 }
 
-fn backend(number: u64, reach: Reach) -> Backend {
+fn backend(number: u64, reach: BackendLocation) -> Backend {
     Backend {
         replica: ReplicaId(number),
         revision: Revision(1),
@@ -673,8 +675,12 @@ async fn wait_for_in_flight(proxy: &DataPlane, count: u32) {
 /// Tables of `shop/store` with these replicas, during a replacement.
 fn replacement_tables(store: &[SocketAddr]) -> Arc<Tables> {
     let upstream = Upstream {
-        backends: store.iter().zip(1..).map(|(address, number)| backend(number, Reach::Here(*address))).collect(),
-        absence: Absence::Failing,
+        backends: store
+            .iter()
+            .zip(1..)
+            .map(|(address, number)| backend(number, BackendLocation::Local(*address)))
+            .collect(),
+        absence: NoBackendReason::Failing,
         response_timeout: WAIT_TIMEOUT,
         module: false,
         hold: Some(WAIT_TIMEOUT),
@@ -819,7 +825,7 @@ async fn a_module_reaches_another_module_by_name() {
     let fixture = Fixture::new();
     let (proxy, store, caller) = start_module_store(&fixture, 2).await;
     let version = (StatusCode::OK, "1".to_owned());
-    let busy = store[0].place().expect("no request is in flight yet");
+    let busy = store[0].try_acquire_permit().expect("no request is in flight yet");
     for _ in 0..20 {
         assert_eq!(fetch(&caller, "/fetch?http://store/version").await, version, "the other is not busy");
     }
@@ -997,7 +1003,8 @@ fn cached_file(fixture: &Fixture) -> (PathBuf, u64) {
 /// Simulates a second process that uses the same cache.
 fn second_engine(fixture: &Fixture) -> Engine {
     let runtime = fixture.runtime.as_ref().expect("it runs").handle().clone();
-    Engine::new(fixture.directory.path().join("cache"), runtime, Memory(1 << 30), Compiler::Here).expect("an engine")
+    Engine::new(fixture.directory.path().join("cache"), runtime, Memory(1 << 30), Compiler::InProcess)
+        .expect("an engine")
 }
 
 #[tokio::test]

@@ -132,7 +132,7 @@ pub fn run(root: &Path, task: Task) -> Result<()> {
         }
         Task::Heal { machine: Some(number) } => bed.heal(machine(number)?.number()),
         Task::Heal { machine: None } => bed.machines().iter().try_for_each(|machine| bed.heal(machine.number())),
-        Task::Lose { percent } => bed.lose(percent),
+        Task::Lose { percent } => bed.set_packet_loss(percent),
         Task::Logs { machine: number, engine, follow } => show_logs(&machine(number)?, engine, follow),
         Task::Sh { machine: number, command } => {
             let (program, arguments) = match command.split_first() {
@@ -183,7 +183,7 @@ fn up(root: &Path, bed: &Bed, args: &Up) -> Result<()> {
         images: Some(images),
     };
     if args.bare {
-        bed.equip(&plan)?;
+        bed.create_machines(&plan)?;
         return print(&format!(
             "Created {} machines with Docker and `orca`. Run `cargo xtask cluster sh 1` for a shell on the first ({}).\n",
             plan.servers + plan.agents,
@@ -191,7 +191,7 @@ fn up(root: &Path, bed: &Bed, args: &Up) -> Result<()> {
         ));
     }
 
-    bed.form(&plan)?;
+    bed.create_cluster(&plan)?;
     print_instructions(bed, &plan, &orca)
 }
 

@@ -20,15 +20,15 @@ struct Finding {
     file: PathBuf,
     /// Starts at 1; 0 refers to the whole file.
     line: usize,
-    why: String,
+    message: String,
 }
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Finding { file, line, why } = self;
+        let Finding { file, line, message } = self;
         match line {
-            0 => write!(f, "{}: {why}", file.display()),
-            _ => write!(f, "{}:{line}: {why}", file.display()),
+            0 => write!(f, "{}: {message}", file.display()),
+            _ => write!(f, "{}:{line}: {message}", file.display()),
         }
     }
 }

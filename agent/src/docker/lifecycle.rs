@@ -72,7 +72,7 @@ impl Docker {
             Some(id) => id,
             None => return Err(Cause::Vanished),
         };
-        let is_one_off = desired.duty == DesiredPhase::Once;
+        let is_one_off = desired.availability == DesiredPhase::Once;
         let start = self.address_owners().start(Owner { replica, service: desired.service.clone(), is_one_off });
 
         let mut assigned = None;
@@ -89,7 +89,7 @@ impl Docker {
             }
 
             // A previous agent process may have started the container without reporting it.
-            if desired.duty == DesiredPhase::Once
+            if desired.availability == DesiredPhase::Once
                 && let Some(DiscoveredReplica { condition: Condition::Exited(exited), .. }) =
                     self.discover_replica(&inspected).await
             {
@@ -98,7 +98,7 @@ impl Docker {
 
             resolv_conf::restore(replica, &inspected);
             if inspected.state.as_ref().and_then(|state| state.status) == Some(ContainerStateStatusEnum::CREATED) {
-                if desired.duty != DesiredPhase::Once && !has_mounts(&inspected, container(desired)?) {
+                if desired.availability != DesiredPhase::Once && !has_mounts(&inspected, container(desired)?) {
                     // The data of its predecessor was adopted after it was prepared.
                     self.remove_container(replica, &desired.service, true).await?;
                     return Err(Cause::Vanished);

@@ -84,7 +84,7 @@ impl Docker {
 
         self.inner.network_settings.send_replace(NetworkSettings {
             overlay: tables.overlay.clone().filter(is_usable),
-            peers: tables.neighbours.values().map(|address| address.ip()).collect(),
+            peers: tables.mesh_peers.values().map(|address| address.ip()).collect(),
             aliases: tables.aliases.clone(),
             portless: portless
                 .map(|(name, service)| (name.clone(), has_overlay && service.endpoint.address.is_some()))
@@ -352,7 +352,7 @@ impl Docker {
     /// A container's endpoint settings on its project's network.
     pub(super) async fn endpoint(&self, desired: &DesiredReplica) -> Result<EndpointSettings, Cause> {
         // One-off containers receive no requests: the service name is reserved for serving replicas.
-        if desired.duty == DesiredPhase::Once {
+        if desired.availability == DesiredPhase::Once {
             return Ok(EndpointSettings::default());
         }
 

@@ -15,7 +15,7 @@ use orca_model::build::is_built;
 use orca_model::desired::{Container, DesiredReplica};
 use orca_model::report::replica::{Cause, Pulled, Pulling};
 use orca_model::spec::container::PullPolicy;
-use orca_model::spec::image::{can_move, is_rate_limit};
+use orca_model::spec::image::{is_mutable_tag, is_rate_limit};
 use tokio::time::timeout;
 use tracing::warn;
 
@@ -139,7 +139,7 @@ impl Docker {
         let image_gone = || Cause::ImageGone { image: container.image.clone(), digest: digest.clone() };
         match &cause {
             Cause::ImageMissing { .. } => image_gone(),
-            Cause::PullFailed { .. } if can_move(&container.image) => {
+            Cause::PullFailed { .. } if is_mutable_tag(&container.image) => {
                 let by_name = self.api().inspect_image(&reference.normalized()).await.ok().flatten();
                 let is_built_here = by_name.is_some_and(|image| image.repo_digests.unwrap_or_default().is_empty());
                 if is_built_here { image_gone() } else { cause }

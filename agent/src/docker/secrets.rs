@@ -17,7 +17,7 @@ use orca_model::report::replica::Cause;
 use orca_model::secret::SecretName;
 use orca_model::spec::SecretsAs;
 use orca_model::spec::container::{File, Owner};
-use orca_model::spec::size::{OversizedPart, TooLong, too_long_of};
+use orca_model::spec::size::{OversizedPart, TooLong, first_too_long};
 use orca_model::spec::template::{Template, url_encoded};
 use zeroize::Zeroizing;
 
@@ -98,7 +98,7 @@ impl Environment {
             .chain(&self.arguments)
             .enumerate()
             .map(|(index, argument)| (OversizedPart::Argument(index), argument.len()));
-        too_long_of(variables.chain(arguments))
+        first_too_long(variables.chain(arguments))
     }
 }
 

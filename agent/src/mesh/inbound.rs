@@ -17,7 +17,7 @@ use orca_dataplane::drain::Active;
 use orca_dataplane::{LocalTarget, Services};
 use orca_wire::Stream;
 use orca_wire::cause::chain;
-use orca_wire::message::mesh::{Carries, Connect, Connected};
+use orca_wire::message::mesh::{Connect, Connected, TunnelMode};
 use orca_wire::stream::{Pipe, PipeReader, PipeWriter, StreamError};
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -35,45 +35,45 @@ const LENGTH_BYTES: usize = 2;
 /// Connects a stream from another node to the requested replica, or responds with the reason why it cannot.
 pub async fn serve_stream(
     services: Services,
-    Connect { replica, carries, port }: Connect,
+    Connect { replica, mode, port }: Connect,
     mut stream: Stream,
     active: Active,
 ) {
     let target = services.here_at(replica, port);
     let with_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
-    let refusal = match (target, carries) {
-        (None, _) => Connected::Gone,
+    let refusal = match (target, mode) {
+        (None, _) => Connected::NotFound,
         (Some(LocalTarget::Address(address)), _) if with_port(address).port() == 0 => {
-            Connected::Refused { why: "its service declares no port".to_owned() }
+            Connected::Refused { reason: "its service declares no port".to_owned() }
         }
         (Some(LocalTarget::Module), _) if port.is_some() => {
-            Connected::Refused { why: "a module accepts connections only on the port of its service".to_owned() }
+            Connected::Refused { reason: "a module accepts connections only on the port of its service".to_owned() }
         }
-        (Some(LocalTarget::Module), Carries::Stream) => {
-            if stream.send(&Connected::Here).await.is_ok()
+        (Some(LocalTarget::Module), TunnelMode::Stream) => {
+            if stream.send(&Connected::Established).await.is_ok()
                 && let Err(error) = services.serve(replica, stream.into_pipe()).await
             {
                 debug!(%replica, %error, "a connection from another node to a module failed");
             }
             return;
         }
-        (Some(LocalTarget::Module), Carries::Datagrams) => {
-            Connected::Refused { why: "modules do not accept datagrams".to_owned() }
+        (Some(LocalTarget::Module), TunnelMode::Datagrams) => {
+            Connected::Refused { reason: "modules do not accept datagrams".to_owned() }
         }
-        (Some(LocalTarget::Address(address)), Carries::Stream) => match connect(with_port(address)).await {
+        (Some(LocalTarget::Address(address)), TunnelMode::Stream) => match connect(with_port(address)).await {
             // Another container may have been assigned the address meanwhile.
-            Ok(_) if services.here_at(replica, port) != target => Connected::Gone,
+            Ok(_) if services.here_at(replica, port) != target => Connected::NotFound,
             Ok(socket) => {
-                if stream.send(&Connected::Here).await.is_ok() {
+                if stream.send(&Connected::Established).await.is_ok() {
                     relay(stream.into_pipe(), socket, &active).await;
                 }
                 return;
             }
-            Err(error) => Connected::Refused { why: error.to_string() },
+            Err(error) => Connected::Refused { reason: error.to_string() },
         },
-        (Some(LocalTarget::Address(address)), Carries::Datagrams) => match connect_udp(with_port(address)).await {
+        (Some(LocalTarget::Address(address)), TunnelMode::Datagrams) => match connect_udp(with_port(address)).await {
             Ok(socket) => {
-                if stream.send(&Connected::Here).await.is_ok()
+                if stream.send(&Connected::Established).await.is_ok()
                     && let Err(error) =
                         relay_datagrams(stream.into_pipe(), &socket, || services.here_at(replica, port) == target).await
                 {
@@ -81,11 +81,11 @@ pub async fn serve_stream(
                 }
                 return;
             }
-            Err(error) => Connected::Refused { why: error.to_string() },
+            Err(error) => Connected::Refused { reason: error.to_string() },
         },
     };
 
-    if let Err(error) = stream.answer(&refusal).await {
+    if let Err(error) = stream.respond(&refusal).await {
         debug!(%replica, error = chain(&error), "a peer closed the stream before the response was sent");
     }
 }

@@ -123,7 +123,7 @@ async fn probe(
         Some(connection) => connection,
         None => match endpoint.dial(address, Plane::Mesh, ExpectedPeer::Node(node)).await {
             Ok(connection) => connection,
-            Err(DialError::Silent { .. }) => return Err(LinkFailure::Timeout),
+            Err(DialError::TimedOut { .. }) => return Err(LinkFailure::Timeout),
             Err(error) => return Err(LinkFailure::Error(chain(&error))),
         },
     };

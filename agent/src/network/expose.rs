@@ -117,7 +117,7 @@ impl ExposedPorts {
     /// ports are served.
     pub async fn set_ebpf_enabled(&self, on: bool) -> io::Result<Option<String>> {
         if let Some(switch) = &self.switch {
-            switch.turn(on)?;
+            switch.set_enabled(on)?;
         }
         self.send_request(None).await;
         Ok(self.status().served)

@@ -32,7 +32,7 @@ use orca_dataplane::{ReplicaStream, SelectedReplica, Services};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::symptoms::{ConnectResult, Observation};
 use orca_model::report::traffic::HandoverCounters;
-use orca_model::route::{Exposed, Reach, Tables};
+use orca_model::route::{BackendLocation, Exposed, Tables};
 use orca_model::spec::{ExposedPort, Transport};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncWriteExt as _, copy_bidirectional_with_sizes};
@@ -180,7 +180,7 @@ impl ForwardedConnections {
 
     /// Adds the unfinished connections to the counters sent to a successor.
     pub fn add_to(&self, counters: &mut HandoverCounters) {
-        counters.is_choosing |= !self.unassigned.is_empty();
+        counters.is_routing |= !self.unassigned.is_empty();
         counters.is_final &= self.has_drained.load(Ordering::Relaxed);
     }
 }
@@ -352,7 +352,10 @@ impl Forwarder {
     fn remote_replicas(&self, service: &ServiceName) -> Vec<ReplicaId> {
         let tables = Arc::clone(&self.tables.borrow());
         let backends = tables.services.get(service).into_iter().flat_map(|upstream| &upstream.backends);
-        backends.filter(|backend| matches!(backend.reach, Reach::Via(_))).map(|backend| backend.replica).collect()
+        backends
+            .filter(|backend| matches!(backend.reach, BackendLocation::Remote(_)))
+            .map(|backend| backend.replica)
+            .collect()
     }
 
     /// Whether the chosen replica expects a PROXY header. During a rollout, that depends on its revision.

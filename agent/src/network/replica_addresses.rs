@@ -45,7 +45,7 @@ mod tests {
 
     use orca_model::id::NodeId;
     use orca_model::network::SERVICE_CIDR;
-    use orca_model::route::{Endpoint, Reach};
+    use orca_model::route::{BackendLocation, Endpoint};
 
     use super::*;
     use crate::testing::upstream;
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn an_address_of_a_service_or_of_an_older_replica_is_skipped() {
         let endpoint = Endpoint { address: Some([10, 212, 255, 251].into()), ..Endpoint::default() };
-        let mut db = upstream(endpoint, &[Reach::Via(NodeId(2)); 2]);
+        let mut db = upstream(endpoint, &[BackendLocation::Remote(NodeId(2)); 2]);
         Arc::make_mut(&mut db).backends[0].replica = ReplicaId(2 + 32_767);
 
         let services = [("shop/db".parse().unwrap(), db)].into();

@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use orca_model::desired::DesiredState;
 use orca_model::id::{DesiredStateVersion, Label, NodeId, ReplicaId};
 use orca_model::report::network::NetworkReport;
-use orca_model::route::{Backend, Reach, Tables};
+use orca_model::route::{Backend, BackendLocation, Tables};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -148,7 +148,8 @@ impl TunnelHandle {
 impl Routing {
     fn filter(&self, tables: &mut Arc<Tables>) {
         let is_unreachable = |backend: &Backend| {
-            backend.routed.is_some() && !matches!(backend.reach, Reach::Via(node) if self.reachable.contains(&node))
+            backend.routed.is_some()
+                && !matches!(backend.reach, BackendLocation::Remote(node) if self.reachable.contains(&node))
         };
         // Tables and services that need no change stay shared.
         if !tables.services.values().any(|upstream| upstream.replicas().any(is_unreachable)) {
@@ -185,7 +186,8 @@ mod tests {
 
     #[test]
     fn only_reachable_peers_keep_their_routed_addresses() {
-        let mut db = upstream(Endpoint::default(), &[Reach::Via(NodeId(2)), Reach::Via(NodeId(3))]);
+        let mut db =
+            upstream(Endpoint::default(), &[BackendLocation::Remote(NodeId(2)), BackendLocation::Remote(NodeId(3))]);
         for backend in &mut Arc::make_mut(&mut db).backends {
             backend.routed = Some("10.225.1.2:5432".parse().unwrap());
         }

@@ -78,7 +78,7 @@ impl Attachments {
             (None, Some(_)) => {
                 let reason =
                     "Orca restarted on the container's node, or the connection was lost for too long".to_owned();
-                return stream.answer(&AttachOutput::Failed { reason }).await;
+                return stream.respond(&AttachOutput::Failed { reason }).await;
             }
         };
         relay.send(Client { stream, offset: resume_at.unwrap_or_default() }).await.map_err(|_| StreamError::Cancelled)

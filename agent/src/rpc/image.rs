@@ -16,12 +16,12 @@ pub async fn serve(docker: &Docker, rpc: ImageRpc, mut stream: Stream) -> Result
             Err(error) => Err(error),
         },
         ImageRpc::Receive { name } => docker.receive_image(name.as_deref(), &mut stream, &mut ignore).await,
-        ImageRpc::Cleanup(cleanup) => return stream.answer(&docker.clean_up(&cleanup).await).await,
+        ImageRpc::Cleanup(cleanup) => return stream.respond(&docker.clean_up(&cleanup).await).await,
     };
     match result {
         Ok(_) => stream.finish().await,
-        Err(TransferError::Missing) => stream.answer(&ImageMessage::Missing).await,
+        Err(TransferError::Missing) => stream.respond(&ImageMessage::Missing).await,
         Err(TransferError::Stream(error)) => Err(error),
-        Err(error) => stream.answer(&ImageMessage::Failed { reason: chain(&error) }).await,
+        Err(error) => stream.respond(&ImageMessage::Failed { reason: chain(&error) }).await,
     }
 }

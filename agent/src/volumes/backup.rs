@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use orca_backup::{Access, Creation, Job, Member, Outcome, RunningJob, Secret, Task, WorkerInput, WorkerMessage};
+use orca_backup::{
+    Access, CreateRequest, Job, Outcome, RunningJob, Secret, SetMember, Task, WorkerInput, WorkerMessage,
+};
 use orca_model::backup::{Drill, Lineage, Snapshot, VolumeName};
 use orca_model::id::ReplicaId;
 use orca_model::secret::Opaque;
@@ -155,7 +157,7 @@ impl Backups<'_> {
         let result = match task {
             BackupTask::Create { volumes, host, copied, before, exclude, more_before, sources, pause } => {
                 let pause = pause.unwrap_or(BackupSettings::PAUSE);
-                let creation = Creation { volumes: Vec::new(), host, copied, exclude, pause };
+                let creation = CreateRequest { volumes: Vec::new(), host, copied, exclude, pause };
                 self.create(creation, volumes, &sources, before.into_iter().chain(more_before).collect()).await
             }
             BackupTask::StageCopies { copies } => self.stage_copies(copies).await,
@@ -173,7 +175,7 @@ impl Backups<'_> {
         };
 
         if let Err(reason) = result {
-            self.report(BackupStep::Failed { volume: None, why: reason }).await;
+            self.report(BackupStep::Failed { volume: None, reason }).await;
         }
     }
 
@@ -237,7 +239,7 @@ impl Backups<'_> {
                     continue;
                 }
                 (WorkerMessage::CheckIdle, _) => {
-                    worker.answer(&worker_reply(self.docker.check_no_writers(locations).await)).await;
+                    worker.respond(&worker_reply(self.docker.check_no_writers(locations).await)).await;
                     continue;
                 }
                 (WorkerMessage::Pause, _) => {
@@ -247,7 +249,7 @@ impl Backups<'_> {
                     }
                     let result =
                         self.docker.pause_writers(locations, pause_limit).await.map(|writers| paused = Some(writers));
-                    worker.answer(&worker_reply(result)).await;
+                    worker.respond(&worker_reply(result)).await;
                     continue;
                 }
                 (WorkerMessage::Resume, _) => {
@@ -255,7 +257,7 @@ impl Backups<'_> {
                         Some(writers) => writers.resume().await,
                         None => Err(format!("copying the changed files exceeded the pause limit of {pause_limit:?}")),
                     };
-                    worker.answer(&worker_reply(result)).await;
+                    worker.respond(&worker_reply(result)).await;
                     continue;
                 }
             };
@@ -267,7 +269,7 @@ impl Backups<'_> {
 
     async fn create(
         &self,
-        mut creation: Creation,
+        mut creation: CreateRequest,
         volumes: BTreeSet<VolumeName>,
         sources: &BTreeMap<VolumeName, (Location, Lineage)>,
         pre_backup_commands: Vec<(ReplicaId, Vec<String>)>,
@@ -295,14 +297,14 @@ impl Backups<'_> {
             let source = sources.get(&volume);
             let location = source.map_or_else(|| Location::named(&volume), |(location, _)| location.clone());
             let directory = self.directory_of(&location).await?;
-            creation.volumes.push(Member { volume, directory, lineage: source.map(|(_, lineage)| *lineage) });
+            creation.volumes.push(SetMember { volume, directory, lineage: source.map(|(_, lineage)| *lineage) });
             locations.push(location);
         }
 
         match self.run_job_with_locations(None, &locations, Task::Create(creation)).await? {
-            Outcome::Made(snapshots) => {
+            Outcome::Created(snapshots) => {
                 for snapshot in snapshots {
-                    self.report(BackupStep::Made(snapshot)).await;
+                    self.report(BackupStep::Created(snapshot)).await;
                 }
                 Ok(())
             }
@@ -375,7 +377,7 @@ impl Backups<'_> {
                     for target in staged {
                         remove_directory(target).await?;
                     }
-                    self.report(BackupStep::Failed { volume: Some(volume.clone()), why: reason }).await;
+                    self.report(BackupStep::Failed { volume: Some(volume.clone()), reason }).await;
                     return Ok(());
                 }
             }
@@ -410,9 +412,9 @@ impl Backups<'_> {
             drills.push(match restored {
                 Ok((target, snapshot)) => {
                     remove_directory(target).await?;
-                    (volume, Drill { at, snapshot: Some((snapshot.id, snapshot.at)), took_ms, why: None })
+                    (volume, Drill { at, snapshot: Some((snapshot.id, snapshot.at)), took_ms, reason: None })
                 }
-                Err(reason) => (volume, Drill { at, snapshot: None, took_ms, why: Some(reason) }),
+                Err(reason) => (volume, Drill { at, snapshot: None, took_ms, reason: Some(reason) }),
             });
         }
 
@@ -422,7 +424,7 @@ impl Backups<'_> {
         };
 
         for (volume, mut drill) in drills {
-            drill.why = drill.why.or_else(|| check_error.clone());
+            drill.reason = drill.reason.or_else(|| check_error.clone());
             self.report(BackupStep::Drilled { volume: volume.clone(), drill }).await;
         }
         Ok(())

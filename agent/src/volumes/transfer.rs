@@ -74,7 +74,7 @@ pub async fn run(docker: &Docker, rpc: TransferRpc, mut stream: Stream) -> Resul
         Err(error) => {
             // Dropping the stream before the leader has read the reason would report a cancellation instead.
             let received = stream.closed();
-            stream.send(&TransferReply::Failed { why: chain(&error) }).await?;
+            stream.send(&TransferReply::Failed { reason: chain(&error) }).await?;
             stream.finish().await?;
             received.await;
             Ok(())
@@ -187,7 +187,7 @@ async fn send_seed(docker: &Docker, name: &str, subpath: &str, stream: &mut Stre
     let missing_error = || io::Error::other(format!("the Docker volume {name} has no directory {subpath}"));
     let directory = docker.api().seed_directory(name, subpath).await?.ok_or_else(missing_error)?;
 
-    stream.may_rest();
+    stream.allow_long_pauses();
     stream.send(&TransferReply::Progress { done: 0 }).await?;
     send_pass(vec![TreeSender::new(directory)], true, stream, |_| {}).await??;
     docker.api().check_unmounted(&Location::Docker(name.to_owned())).await?;

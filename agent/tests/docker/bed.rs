@@ -56,7 +56,7 @@ impl TestBed {
             datagrams: false,
             service: ServiceName::new(self.project.clone(), Label::new("web").unwrap()),
             revision: Revision(1),
-            duty: DesiredPhase::Run,
+            availability: DesiredPhase::Run,
             attach_timeout: None,
             input: None,
             workload: Workload::Container(Container {

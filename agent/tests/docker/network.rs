@@ -9,7 +9,7 @@ use orca_agent::docker::{DnsMode, Docker, StartedContainer};
 use orca_cluster::reconciler::ActionResult;
 use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::network::overlay::{self, DEFAULT_TUNNEL_PORT, Overlay, TunnelKind};
-use orca_model::route::{Absence, Endpoint, Tables, Upstream};
+use orca_model::route::{Endpoint, NoBackendReason, Tables, Upstream};
 
 use super::bed::{TestBed, WAIT_TIMEOUT, eventually, get, run};
 
@@ -22,7 +22,7 @@ const RESOLVER: DnsMode = DnsMode::Resolver(Ipv4Addr::LOCALHOST);
 fn enable_overlay(bed: &TestBed, index: u8) -> Ipv4Net {
     let upstream = Upstream {
         backends: Vec::new(),
-        absence: Absence::Failing,
+        absence: NoBackendReason::Failing,
         response_timeout: Duration::from_secs(5),
         response_head_max: None,
         module: false,

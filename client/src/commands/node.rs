@@ -78,7 +78,7 @@ pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, F
         nodes: Vec<NodeStatus>,
     }
 
-    let nodes = match session(global).await?.ask(&Request::Nodes).await? {
+    let nodes = match session(global).await?.request(&Request::Nodes).await? {
         Response::Nodes { nodes } => nodes,
         other => return Err(unexpected(&other)),
     };
@@ -129,7 +129,9 @@ pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> 
     // An unused host directory cannot be moved, and keeps no service on the node.
     volumes.retain(|volume| !matches!(volume.kind, VolumeKind::Host { .. }) || !volume.services.is_empty());
 
-    let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: Availability::Drain }).await?;
+    let response = session
+        .request(&Request::SetNodeAvailability { node: node.clone(), availability: Availability::Drain })
+        .await?;
     let users = if args.move_volumes { BTreeSet::new() } else { named_volume_users(&volumes) };
     let mut limit = WaitLimit::start(global.timeout);
 
@@ -148,7 +150,8 @@ pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> 
     if args.wait.detach {
         return changed(output, response, &format!("{node} is being drained"));
     }
-    let drain = NodeDrain { node: &node, duty: Availability::Drain, since: committed_generation(&response)?, users };
+    let drain =
+        NodeDrain { node: &node, availability: Availability::Drain, since: committed_generation(&response)?, users };
     wait(&session, output, &mut limit, &drain).await
 }
 
@@ -173,7 +176,7 @@ fn blocking_services(services: &[ServiceStatus], node: &str, users: &BTreeSet<Se
         }
 
         let is_pinned = users.contains(&service.name) || service.pinned_by.iter().any(|pin| pin.node == node);
-        let may_leave = service.wanted == 0
+        let may_leave = service.desired_replicas == 0
             || service.rollout.is_some()
             || on_node.iter().any(|replica| replica.leaving || replica.once);
         if !is_pinned || may_leave {
@@ -234,7 +237,9 @@ async fn move_volumes(
 pub async fn undrain(args: &NodeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = session(global).await?;
     let node = find_node(&session.status(None).await?, &args.node)?.name.clone();
-    let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: Availability::Serve }).await?;
+    let response = session
+        .request(&Request::SetNodeAvailability { node: node.clone(), availability: Availability::Serve })
+        .await?;
     changed(output, response, &format!("{node} accepts replicas again; replicas that were moved are not moved back"))
 }
 
@@ -260,20 +265,22 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
              still running, it stops them as soon as it reaches a server, and keeps its volumes"
         );
         output.confirm(&question)?;
-        let response = session.ask(&Request::RemoveNode { node: node.clone() }).await?;
+        let response = session.request(&Request::RemoveNode { node: node.clone() }).await?;
         show_rejoin_notice(output, &node);
         return changed(output, response, &format!("Removed {node}"));
     }
 
     output.confirm(&format!("Remove {node}? Its {replicas} move to other nodes first"))?;
-    let response = session.ask(&Request::SetNodeDuty { node: node.clone(), duty: Availability::Leave }).await?;
+    let response = session
+        .request(&Request::SetNodeAvailability { node: node.clone(), availability: Availability::Leave })
+        .await?;
     if detach {
         return changed(output, response, &format!("{node} will be removed after its replicas have moved"));
     }
 
     let since = committed_generation(&response)?;
     let users = named_volume_users(&volumes);
-    let drain = NodeDrain { node: &node, duty: Availability::Leave, since, users };
+    let drain = NodeDrain { node: &node, availability: Availability::Leave, since, users };
     wait(&session, output, &mut WaitLimit::start(global.timeout), &drain).await
 }
 
@@ -322,7 +329,7 @@ impl Progress {
 /// A drain or a removal that the cluster has accepted.
 struct NodeDrain<'a> {
     node: &'a str,
-    duty: Availability,
+    availability: Availability,
     /// The generation that stored the request. An older status does not show the drain yet.
     since: Generation,
     /// The services that mount one of the node's named volumes.
@@ -332,7 +339,8 @@ struct NodeDrain<'a> {
 impl NodeDrain<'_> {
     /// Whether another command has cancelled it. A removal includes a drain.
     fn is_cancelled(&self, status: &Status) -> bool {
-        let differs = |node: &NodeStatus| node.duty != self.duty && node.duty != Availability::Leave;
+        let differs =
+            |node: &NodeStatus| node.availability != self.availability && node.availability != Availability::Leave;
         status.generation >= self.since && status.nodes.iter().any(|node| node.name == self.node && differs(node))
     }
 }
@@ -346,7 +354,7 @@ fn committed_generation(response: &Response) -> Result<Generation, Failure> {
 
 /// Shows how replicas leave a node, until it is empty or removed, or until volumes keep all remaining replicas on it.
 async fn follow(session: &Session, output: &Output, drain: &NodeDrain<'_>) -> Result<(), Failure> {
-    let NodeDrain { node, duty, .. } = *drain;
+    let NodeDrain { node, availability, .. } = *drain;
     let mut last_progress = None;
     let mut is_failure_shown = false;
 
@@ -354,13 +362,13 @@ async fn follow(session: &Session, output: &Output, drain: &NodeDrain<'_>) -> Re
         match session.status(None).await {
             Ok(status) => {
                 if drain.is_cancelled(&status) {
-                    let operation = if duty == Availability::Leave { "removal" } else { "drain" };
+                    let operation = if availability == Availability::Leave { "removal" } else { "drain" };
                     let message = format!("another command cancelled the {operation} of {node}");
                     return Err(Failure::new(Exit::Conflict, message).more("orca events"));
                 }
 
                 let progress = Progress::of(&status, node, output);
-                let is_finished = match duty {
+                let is_finished = match availability {
                     Availability::Leave => progress.left.is_none(),
                     Availability::Drain | Availability::Serve => progress.left.unwrap_or(0) == 0,
                 };
@@ -384,7 +392,7 @@ async fn follow(session: &Session, output: &Output, drain: &NodeDrain<'_>) -> Re
             }
             // The contacted server may be the one that is leaving, and another then takes over.
             Err(failure) if failure.is_transient() => {
-                session.start_over();
+                session.reset_failover();
                 if !is_failure_shown {
                     output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; trying again")));
                 }
@@ -406,11 +414,12 @@ async fn wait(
     #[derive(Serialize)]
     struct DrainResult<'a> {
         node: &'a str,
-        duty: Availability,
+        #[serde(rename = "duty")]
+        availability: Availability,
         replicas: u32,
     }
 
-    let NodeDrain { node, duty, .. } = *drain;
+    let NodeDrain { node, availability, .. } = *drain;
     match limit.run(Box::pin(follow(session, output, drain))).await {
         Ok(followed) => followed?,
         Err(reason) => {
@@ -422,13 +431,13 @@ async fn wait(
         }
     }
 
-    if duty == Availability::Leave {
+    if availability == Availability::Leave {
         show_rejoin_notice(output, node);
     }
     if output.json {
-        output.object("node", &DrainResult { node, duty, replicas: 0 });
+        output.object("node", &DrainResult { node, availability, replicas: 0 });
     } else {
-        output.print(&match duty {
+        output.print(&match availability {
             Availability::Leave => format!("Removed {node}.\n"),
             Availability::Drain | Availability::Serve => {
                 format!("{node} is drained and runs no replicas. To allow replicas again, run `orca undrain {node}`.\n")
@@ -457,10 +466,10 @@ mod tests {
     fn a_drain_is_cancelled_by_undrain_but_not_by_a_removal() {
         let cancelled = |requested, current, since| {
             let mut status = crate::output::sample::status();
-            status.nodes[0].duty = current;
+            status.nodes[0].availability = current;
             status.generation = Generation(10);
             let node = status.nodes[0].name.clone();
-            NodeDrain { node: &node, duty: requested, since: Generation(since), users: BTreeSet::new() }
+            NodeDrain { node: &node, availability: requested, since: Generation(since), users: BTreeSet::new() }
                 .is_cancelled(&status)
         };
         assert!(cancelled(Availability::Drain, Availability::Serve, 10));
@@ -480,7 +489,7 @@ mod tests {
         services[1].replicas[0].node_name = "n2".to_owned();
         assert_eq!(blocking_services(&services, "n1", &users), Some(vec!["shop/db".to_owned()]));
         assert_eq!(blocking_services(&services, "n3", &users), None);
-        services[0].wanted = 0;
+        services[0].desired_replicas = 0;
         assert_eq!(blocking_services(&services, "n1", &users), None, "db is stopping");
     }
 }

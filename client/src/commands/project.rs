@@ -40,7 +40,8 @@ struct Project<'a> {
     name: &'a Label,
     services: usize,
     ready: u32,
-    wanted: u32,
+    #[serde(rename = "wanted")]
+    desired_replicas: u32,
     /// The state of each service that is neither running nor stopped.
     unsettled: BTreeMap<&'a Label, ServiceState>,
 }
@@ -61,7 +62,7 @@ pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, F
             name,
             services: services.len(),
             ready: services.iter().map(|service| service.ready).sum(),
-            wanted: services.iter().map(|service| service.wanted).sum(),
+            desired_replicas: services.iter().map(|service| service.desired_replicas).sum(),
             unsettled: services
                 .iter()
                 .filter(|service| !is_settled(service))
@@ -97,7 +98,7 @@ fn project_row(project: &Project<'_>) -> Vec<Text> {
     vec![
         Text::of(TextStyle::Bold, project.name.as_str()),
         Text::plain(count(project.services as u64, "service")),
-        Text::plain(format!("{ready}/{} ready", project.wanted)),
+        Text::plain(format!("{ready}/{} ready", project.desired_replicas)),
         Text::of(TextStyle::Yellow, unsettled.join(", ")),
     ]
 }

@@ -120,7 +120,7 @@ impl<'a> Dashboard<'a> {
 
         loop {
             if is_stale && next_frame <= Instant::now() {
-                self.model.settle();
+                self.model.sync_selection();
                 self.write_page();
                 screen.draw(&self.model).map_err(terminal_failure)?;
                 is_stale = false;
@@ -169,7 +169,7 @@ impl<'a> Dashboard<'a> {
                         let shell_error = self.shell(&name).await?;
                         screen.reacquire().map_err(terminal_failure)?;
                         if let Some(error_message) = shell_error {
-                            self.model.learn(ModelUpdate::Failed(error_message));
+                            self.model.apply_update(ModelUpdate::Failed(error_message));
                         }
                     }
                     intent => self.execute(intent),
@@ -198,7 +198,7 @@ impl<'a> Dashboard<'a> {
     fn handle_message(&mut self, message: FeedMessage) -> Result<Vec<Intent>, Failure> {
         self.model.tick(moment::now());
         Ok(match message {
-            FeedMessage::Update(update) => self.model.learn(update),
+            FeedMessage::Update(update) => self.model.apply_update(update),
             FeedMessage::History(service, revisions, receipts) => {
                 self.pages.history = Some((service, revisions, receipts));
                 Vec::new()
@@ -260,7 +260,7 @@ impl<'a> Dashboard<'a> {
             Intent::Export(service, directory) => {
                 let export = self.pages.export_of(&service).ok_or_else(|| format!("{service} has not been loaded"));
                 let result = export.and_then(|export| action::write_export(export, Path::new(&directory)));
-                self.model.learn(action::notice(result));
+                self.model.apply_update(action::notice(result));
             }
             Intent::Read(selector) => {
                 self.stop_reading();

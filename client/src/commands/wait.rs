@@ -65,7 +65,7 @@ impl WaitLimit {
         let signals = self.signals.as_mut();
         let interrupted = async move {
             match signals {
-                Some(signals) => signals.told().await,
+                Some(signals) => signals.recv().await,
                 None => std::future::pending().await,
             }
         };
@@ -105,9 +105,9 @@ pub async fn reconnect(session: &Session, output: &Output, failure: Failure) -> 
 
     let leader = async {
         loop {
-            session.start_over();
+            session.reset_failover();
             sleep(RECONNECT_PAUSE).await;
-            if !session.ask(&Request::Nodes).await.is_err_and(|failure| failure.is_transient()) {
+            if !session.request(&Request::Nodes).await.is_err_and(|failure| failure.is_transient()) {
                 break;
             }
         }

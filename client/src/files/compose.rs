@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256};
-use orca_compose::{Files, Imported, PathKind, Request, import, listed_files, plain};
+use orca_compose::{Files, Imported, PathKind, Request, import, listed_files, normalize_text};
 use orca_config::toml::{FILE_BYTES_MAX, SourceFile};
 
 use crate::exit::Failure;
@@ -48,7 +48,7 @@ pub fn convert(paths: &[PathBuf], profiles: Vec<String>, consequence: &str, colo
 
     import(request, &ProjectDirectory { directory: directory(&paths[0]).to_owned() }).map_err(|problems| {
         let problems = problems.into_iter().map(|mut problem| {
-            let mut text = plain(read(Path::new(&problem.file)).unwrap_or_default());
+            let mut text = normalize_text(read(Path::new(&problem.file)).unwrap_or_default());
             let name = problem.file.rsplit('/').next().unwrap_or_default();
             if name.starts_with(".env") || name.rsplit('.').next() == Some("env") {
                 text = without_values(&text);
@@ -125,7 +125,7 @@ impl Files for ProjectDirectory {
         if !metadata.is_file() || metadata.len() > CONTENT_BYTES_MAX || !is_text() {
             return PathKind::Other;
         }
-        if metadata.permissions().mode() & 0o111 != 0 { PathKind::Program } else { PathKind::File }
+        if metadata.permissions().mode() & 0o111 != 0 { PathKind::Executable } else { PathKind::File }
     }
 
     fn list(&self, path: &str) -> Option<Vec<String>> {

@@ -45,7 +45,7 @@ pub fn list(screen: &Screen, backups_list: &BackupList, shows_all: bool) -> Vec<
     for (row, volume) in rows.into_iter().zip(&backups_list.volumes) {
         lines.push(row);
         if let Some(failure) = &volume.backup.record.failure {
-            let text = format!("  backup failed {} ago: {}", screen.ago(failure.at), failure.why);
+            let text = format!("  backup failed {} ago: {}", screen.ago(failure.at), failure.reason);
             lines.push(Text::of(TextStyle::Red, text));
         }
         if let Some(warning) = newest(volume).and_then(Snapshot::warning) {
@@ -63,7 +63,7 @@ pub fn list(screen: &Screen, backups_list: &BackupList, shows_all: bool) -> Vec<
     }
     lines.extend(
         backups_list
-            .unread
+            .read_errors
             .iter()
             .map(|reason| Text::of(TextStyle::Red, format!("the repository cannot be read: {reason}"))),
     );
@@ -88,7 +88,7 @@ fn state_lines(screen: &Screen, state: &StateBackups, shows_all: bool) -> Vec<Te
 
     let mut lines = vec![line];
     if let Some(failure) = &record.failure {
-        let text = format!("  backup failed {} ago: {}", screen.ago(failure.at), failure.why);
+        let text = format!("  backup failed {} ago: {}", screen.ago(failure.at), failure.reason);
         lines.push(Text::of(TextStyle::Red, text));
     }
     for backup in backups.iter().filter(|_| shows_all) {
@@ -116,7 +116,7 @@ fn snapshot_age(screen: &Screen, snapshot: &Snapshot, consistency: String) -> Te
 /// `restorable as of …, took …`
 pub fn drill(screen: &Screen, drill: &Drill) -> Text {
     match drill {
-        Drill { why: Some(reason), at, .. } => {
+        Drill { reason: Some(reason), at, .. } => {
             Text::of(TextStyle::Red, format!("cannot be restored (tried {} ago): {reason}", screen.ago(*at)))
         }
         Drill { snapshot, took_ms, .. } => {
@@ -130,7 +130,7 @@ pub fn drill(screen: &Screen, drill: &Drill) -> Text {
 /// One line for the cluster status, if any backups need attention.
 pub fn attention_line(services: &[ServiceStatus]) -> Option<Text> {
     let backups = services.iter().flat_map(|service| &service.backups);
-    let volumes = backups.filter(|backup| backup.record.trouble().is_some()).map(|backup| &backup.volume);
+    let volumes = backups.filter(|backup| backup.record.current_error().is_some()).map(|backup| &backup.volume);
     // Services can share a volume.
     let failing_count = volumes.collect::<BTreeSet<_>>().len() as u64;
     if failing_count == 0 {
@@ -153,7 +153,7 @@ fn warning(backup: &VolumeBackup) -> Option<String> {
 /// The backup problems of a service, for `why`. They do not prevent it from running.
 pub fn remarks(service: &ServiceStatus) -> Vec<Text> {
     let remark = |backup: &VolumeBackup| {
-        let text = format!("backups of {} fail: {}", backup.volume, backup.record.trouble()?);
+        let text = format!("backups of {} fail: {}", backup.volume, backup.record.current_error()?);
         Some(Text::of(TextStyle::Cyan, "  note  ").and(TextStyle::Plain, text))
     };
     service.backups.iter().filter_map(remark).collect()
@@ -184,7 +184,7 @@ pub fn of_service(screen: &Screen, backup: &VolumeBackup) -> Text {
         text = text.and(TextStyle::Red, "; not yet restored after the cluster was recreated from its saved state");
     }
     if let Some(failure) = failure {
-        text = text.and(TextStyle::Red, format!("; failed {} ago: {}", screen.ago(failure.at), failure.why));
+        text = text.and(TextStyle::Red, format!("; failed {} ago: {}", screen.ago(failure.at), failure.reason));
     }
     if let Some(drilled) = drilled {
         text = text.and(TextStyle::Plain, "; ").then(drill(screen, drilled));

@@ -6,7 +6,7 @@ mod ending;
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_cluster::verdict::{Awaited, Verdict, verdicts};
-use orca_model::diagnosis::phase_word;
+use orca_model::diagnosis::phase_label;
 use orca_model::human::{age, count};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::replica::{self, Cause, Phase};
@@ -189,7 +189,7 @@ impl TrackedRollout {
                 emit(Some(replica), TextStyle::Red, format!("{outcome} after {runtime}{last_line}"));
             }
 
-            if let (Some(service), Some(error)) = (service, &replica.trouble)
+            if let (Some(service), Some(error)) = (service, &replica.current_error)
                 && before.is_none_or(|before| !has_same_error(before, replica))
                 && !replica.leaving
             {
@@ -233,7 +233,7 @@ impl TrackedRollout {
             && is_rolling_back(service)
             && !self.latest.as_ref().is_some_and(is_rolling_back)
         {
-            let reason = service.rollout.as_ref().and_then(|rollout| rollout.because.clone()).unwrap_or_default();
+            let reason = service.rollout.as_ref().and_then(|rollout| rollout.reason.clone()).unwrap_or_default();
             emit(None, TextStyle::Red, format!("rolling back to {}: {reason}", service.revision));
         }
 
@@ -280,7 +280,7 @@ impl TrackedRollout {
         lines.extend(table(indent, &alignments, rows.collect()));
 
         if let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.back) {
-            let reason = rollout.because.clone().unwrap_or_default();
+            let reason = rollout.reason.clone().unwrap_or_default();
             lines.push(
                 Text::of(TextStyle::Yellow, format!("{}rolling back to {}: ", " ".repeat(indent), service.revision))
                     .and(TextStyle::Plain, reason),
@@ -307,8 +307,8 @@ fn report_new_replica(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut e
         emit(TextStyle::Plain, pulled_text(pulled));
     }
 
-    if let Some(reason) = &now.unasked
-        && before.is_none_or(|before| before.unasked.is_none())
+    if let Some(reason) = &now.registry_error
+        && before.is_none_or(|before| before.registry_error.is_none())
     {
         emit(TextStyle::Yellow, format!("using the node's cached image because the pull failed: {reason}"));
     }
@@ -324,9 +324,9 @@ fn report_new_replica(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut e
         Phase::Unknown => emit(TextStyle::Yellow, "its node is unreachable".to_owned()),
         Phase::Unready => emit(TextStyle::Red, "no longer ready".to_owned()),
         Phase::Pulling | Phase::Starting => {
-            let word = phase_word(now.phase);
+            let word = phase_label(now.phase);
             let failed = before.filter(|before| before.phase == Phase::BackOff);
-            match failed.and_then(|before| before.trouble.as_ref()) {
+            match failed.and_then(|before| before.current_error.as_ref()) {
                 Some(error) => emit(TextStyle::Plain, format!("{word} again: {}", status::cause(&error.cause))),
                 None => emit(TextStyle::Plain, word.to_owned()),
             }
@@ -342,7 +342,8 @@ fn report_new_replica(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut e
 }
 
 fn has_same_error(before: &ReplicaStatus, now: &ReplicaStatus) -> bool {
-    let kind = |replica: &ReplicaStatus| replica.trouble.as_ref().map(|error| std::mem::discriminant(&error.cause));
+    let kind =
+        |replica: &ReplicaStatus| replica.current_error.as_ref().map(|error| std::mem::discriminant(&error.cause));
     kind(before) == kind(now)
 }
 
@@ -384,14 +385,14 @@ fn row(
     if let Some(tracked) = new {
         let replica = &tracked.status;
         parts.extend(replica.pulled.map(|pulled| (TextStyle::Plain, pulled_text(pulled))));
-        let error = replica.trouble.as_ref().map(|error| error_text(service, replica, &error.cause));
+        let error = replica.current_error.as_ref().map(|error| error_text(service, replica, &error.cause));
         parts.push(match (replica.phase, tracked.stopped_at, error) {
             (_, Some(_), _) => (TextStyle::Dim, "stopped".to_owned()),
             (Phase::Ready, None, _) => (TextStyle::Green, ready_text(replica)),
-            (phase, None, Some(error)) => (TextStyle::Red, format!("{}: {error}", phase_word(phase))),
+            (phase, None, Some(error)) => (TextStyle::Red, format!("{}: {error}", phase_label(phase))),
             (Phase::Pulling, None, None) => (TextStyle::Cyan, status::pulling(screen, replica)),
             (phase, None, None) => {
-                (TextStyle::Cyan, format!("{} {}", phase_word(phase), moment::took(screen.now.since(replica.since))))
+                (TextStyle::Cyan, format!("{} {}", phase_label(phase), moment::took(screen.now.since(replica.since))))
             }
         });
     }
@@ -502,7 +503,7 @@ mod tests {
         let mut service = sample::worker();
         service.why = None;
         service.rollout = Some(RolloutStatus { started: at(200), ..rollout(2, 1) });
-        service.waiting = vec![Waiting::ForReady { replica: ReplicaId(9), since: at(190), trouble: None }];
+        service.waiting = vec![Waiting::ForReady { replica: ReplicaId(9), since: at(190), current_error: None }];
 
         let mut transcript = String::new();
         let pulling = Pulling { bytes: 12_400_000, total: Some(80_100_000) };
@@ -521,7 +522,7 @@ mod tests {
                 at: at(0),
                 services,
                 events: Vec::new(),
-                gone: None,
+                removed: None,
             });
             transcript.push_str(&show(&lines));
             transcript.push_str(&show(&tracker.draw(&screen())));
@@ -554,9 +555,14 @@ mod tests {
             Tracker::new([(name("shop/worker"), Awaited::Revision(Revision(2)))], ServiceDependencies::new(), at(41));
         let mut service = sample::worker();
         service.rollout = Some(RolloutStatus { started: at(41), ..rollout(2, 1) });
-        service.waiting = vec![Waiting::ForReady { replica: ReplicaId(9), since: at(12), trouble: None }];
-        let crash =
-            Progress { generation: Generation(1), at: at(0), services: vec![service], events: Vec::new(), gone: None };
+        service.waiting = vec![Waiting::ForReady { replica: ReplicaId(9), since: at(12), current_error: None }];
+        let crash = Progress {
+            generation: Generation(1),
+            at: at(0),
+            services: vec![service],
+            events: Vec::new(),
+            removed: None,
+        };
         let mut transcript = show(&tracker.take(&crash));
         transcript.push_str(&show(&tracker.draw(&screen())));
         transcript.push_str(&show(&tracker.heartbeat(&screen())));

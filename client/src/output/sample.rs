@@ -54,12 +54,12 @@ pub fn replica(id: u64, revision: u64, phase: Phase) -> ReplicaStatus {
         restarts: 0,
         failures: 0,
         last_exit: None,
-        trouble: None,
+        current_error: None,
         usage: ReplicaUsage { memory: Memory(48 << 20), cpu: Cpu(120) },
         in_flight: InFlight::default(),
         pulled: None,
         pulling: None,
-        unasked: None,
+        registry_error: None,
         ready_after_ms: None,
         once: false,
     }
@@ -75,7 +75,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         revision: Revision(revision),
         digest: None,
         strategy: Strategy::Rolling,
-        wanted: 1,
+        desired_replicas: 1,
         ready: 1,
         replicas: Vec::new(),
         routes: Vec::new(),
@@ -96,7 +96,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
 
 /// A volume whose last backup failed.
 pub fn unbacked(volume: &str) -> VolumeBackup {
-    let failure = Some(backup::BackupFailure { at: at(60), why: "no space is left on the device".to_owned() });
+    let failure = Some(backup::BackupFailure { at: at(60), reason: "no space is left on the device".to_owned() });
     let record = backup::Record { failure, ..backup::Record::default() };
     VolumeBackup { volume: volume.parse().unwrap(), prepared: false, skipped: None, record }
 }
@@ -119,7 +119,7 @@ pub fn receipt(revision: u64, outcome: Outcome, failure: Option<RolloutFailure>)
         failure,
         gap_ms: None,
         was_ready: false,
-        tally: TrafficBaseline::default(),
+        proxy_counters: TrafficBaseline::default(),
     }
 }
 
@@ -131,7 +131,7 @@ pub fn loopback() -> RolloutFailure {
             Evidence::Printed("listening on http://127.0.0.1:8080".to_owned()),
         ],
         fix: Some("bind to 0.0.0.0, or the port of all addresses".to_owned()),
-        asked: false,
+        is_user_requested: false,
     }
 }
 
@@ -141,7 +141,7 @@ pub fn rollout(to: u64, from: u64) -> RolloutStatus {
         from: Some(Revision(from)),
         started: at(4),
         back: false,
-        because: None,
+        reason: None,
         ready_timeout_secs: 120,
     }
 }
@@ -153,15 +153,15 @@ pub fn node() -> NodeStatus {
         address: "127.0.0.1:6880".to_owned(),
         role: NodeRole::Server,
         witness: false,
-        duty: Availability::Serve,
+        availability: Availability::Serve,
         votes: true,
-        leads: true,
+        is_leader: true,
         condition: NodeCondition::Alive,
         restarting: false,
         cut_off: false,
-        last_heard: Some(at(0)),
+        last_contact_at: Some(at(0)),
         replicas: 4,
-        keeps: Vec::new(),
+        pinned_services: Vec::new(),
         cluster_version: Default::default(),
         paths: Default::default(),
         assigned_gpus: Default::default(),
@@ -192,9 +192,9 @@ pub fn worker() -> ServiceStatus {
         out_of_memory: false,
         after_ms: 300,
         last_lines: vec!["no DATABASE_URL".to_owned()],
-        ending: orca_model::report::replica::ExitReason::Own,
+        end_reason: orca_model::report::replica::ExitReason::Own,
     });
-    crashing.trouble = Some(ReplicaError { at: at(12), cause: Cause::Exited, retry_at: None });
+    crashing.current_error = Some(ReplicaError { at: at(12), cause: Cause::Exited, retry_at: None });
 
     let mut worker = service("shop/worker", "myorg/worker:2", 2);
     worker.state = ServiceState::CrashLooping;
@@ -212,7 +212,7 @@ pub fn worker() -> ServiceStatus {
 
 pub fn api() -> ServiceStatus {
     let mut api = service("shop/api", "docker.io/myorg/api:1.4.3", 5);
-    api.wanted = 3;
+    api.desired_replicas = 3;
     api.ready = 3;
     api.routes = vec!["shop.example.com/api/*".to_owned(), "/*".to_owned()];
     api.recent = window(744, 2, 41_000);
@@ -240,11 +240,11 @@ pub fn update() -> Vec<Progress> {
         at: at(4 - second),
         services: vec![service],
         events: Vec::new(),
-        gone: None,
+        removed: None,
     };
 
     let mut service = service("shop/api", "myorg/api:1.4.3", 5);
-    service.wanted = 2;
+    service.desired_replicas = 2;
     service.state = ServiceState::Updating;
     service.rollout = Some(rollout(5, 4));
 

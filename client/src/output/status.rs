@@ -7,7 +7,7 @@ use std::time::Duration;
 use Align::{Left, Right};
 use orca_diagnose::why::saw_words;
 use orca_model::diagnosis::health::{CheckOutcome, HOST_UNWRITABLE, HealthCheck, HealthFinding, HealthSeverity};
-use orca_model::diagnosis::{Code, Diagnosis, phase_word};
+use orca_model::diagnosis::{Code, Diagnosis, phase_label};
 use orca_model::human::age;
 use orca_model::human::count;
 use orca_model::human::grouped;
@@ -125,9 +125,11 @@ pub fn outdated_secrets(service: &ServiceStatus) -> Option<Text> {
 /// The files that a node cannot write, although its workloads keep running.
 fn write_failures(node: &NodeStatus) -> Vec<Text> {
     let Some(facts) = &node.facts else { return Vec::new() };
-    let checkpoint =
-        facts.fault.iter().map(|error| format!("its local state file, so no new replicas start on it: {error}"));
-    let files = checkpoint.chain(facts.unwritten.iter().cloned());
+    let checkpoint = facts
+        .error_message
+        .iter()
+        .map(|error| format!("its local state file, so no new replicas start on it: {error}"));
+    let files = checkpoint.chain(facts.write_errors.iter().cloned());
     files.map(|file| Text::of(TextStyle::Yellow, format!("  {} cannot write {file}", node.name))).collect()
 }
 
@@ -178,7 +180,7 @@ fn service_row(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -
         ServiceState::Running if service.job => (TextStyle::Dim, "○", "job"),
         other => state(other),
     };
-    let ready_style = if service.ready < service.wanted { TextStyle::Yellow } else { TextStyle::Plain };
+    let ready_style = if service.ready < service.desired_replicas { TextStyle::Yellow } else { TextStyle::Plain };
 
     let mut row = vec![
         Text::of(style, symbol).and(TextStyle::Plain, format!(" {}", service.name.service)),
@@ -246,8 +248,8 @@ fn problem_lines(service: &ServiceStatus) -> Vec<Text> {
 /// `2/3`, or `?/3` if the number of ready replicas is unknown.
 pub fn ready_count(service: &ServiceStatus) -> String {
     match service.state {
-        ServiceState::Unknown => format!("?/{}", service.wanted),
-        _ => format!("{}/{}", service.ready, service.wanted),
+        ServiceState::Unknown => format!("?/{}", service.desired_replicas),
+        _ => format!("{}/{}", service.ready, service.desired_replicas),
     }
 }
 
@@ -298,14 +300,14 @@ fn url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
 }
 
 fn proxy_host(node: &NodeStatus, proxy: SocketAddr) -> String {
-    let listens_on = proxy.ip();
+    let main_port = proxy.ip();
     let advertised = node.address.rsplit_once(':').map_or(node.address.as_str(), |(host, _)| host);
     let is_local = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
-    match (listens_on.is_unspecified(), advertised.trim_matches(['[', ']']).parse::<IpAddr>()) {
+    match (main_port.is_unspecified(), advertised.trim_matches(['[', ']']).parse::<IpAddr>()) {
         (true, Ok(ip)) if is_local(ip) => "localhost".to_owned(),
         (true, _) => advertised.to_owned(),
-        (false, _) if listens_on.is_loopback() => "localhost".to_owned(),
-        (false, _) => match listens_on {
+        (false, _) if main_port.is_loopback() => "localhost".to_owned(),
+        (false, _) => match main_port {
             IpAddr::V4(ip) => ip.to_string(),
             IpAddr::V6(ip) => format!("[{ip}]"),
         },
@@ -341,7 +343,7 @@ pub fn members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
     let rows = nodes.iter().map(|node| {
         let unseen = if node.condition == NodeCondition::Unknown { "not connected" } else { "never seen" };
         let last_contact =
-            node.last_heard.map_or_else(|| unseen.to_owned(), |at| format!("seen {} ago", screen.ago(at)));
+            node.last_contact_at.map_or_else(|| unseen.to_owned(), |at| format!("seen {} ago", screen.ago(at)));
         let mut row = vec![
             Text::plain(node.name.clone()),
             condition(screen, node),
@@ -368,20 +370,20 @@ pub fn members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
 
 pub fn condition(screen: &Screen, node: &NodeStatus) -> Text {
     let (style, word) = match node.condition {
-        NodeCondition::Alive | NodeCondition::Suspect | NodeCondition::Unheard if node.restarting => {
+        NodeCondition::Alive | NodeCondition::Suspect | NodeCondition::NotReported if node.restarting => {
             (TextStyle::Yellow, "restarting".to_owned())
         }
-        NodeCondition::Suspect | NodeCondition::Dead | NodeCondition::Unheard if node.cut_off => {
+        NodeCondition::Suspect | NodeCondition::Dead | NodeCondition::NotReported if node.cut_off => {
             (TextStyle::Yellow, "running, no link to the leader".to_owned())
         }
         NodeCondition::Alive => (TextStyle::Green, "alive".to_owned()),
         NodeCondition::Suspect => (TextStyle::Yellow, unreachable(screen, node)),
         NodeCondition::Dead => (TextStyle::Red, format!("dead, {}", unreachable(screen, node))),
         NodeCondition::Unknown => (TextStyle::Yellow, "unknown".to_owned()),
-        NodeCondition::Unheard => (TextStyle::Yellow, "no report yet".to_owned()),
+        NodeCondition::NotReported => (TextStyle::Yellow, "no report yet".to_owned()),
     };
 
-    let availability = match (node.duty, node.replicas) {
+    let availability = match (node.availability, node.replicas) {
         (Availability::Serve, _) => return Text::of(style, word),
         (Availability::Drain, 0) => "drained",
         (Availability::Drain, _) => "draining",
@@ -393,10 +395,10 @@ pub fn condition(screen: &Screen, node: &NodeStatus) -> Text {
 pub fn role(node: &NodeStatus) -> Text {
     match node.role {
         NodeRole::Agent => Text::plain("agent"),
-        NodeRole::Server if node.witness && node.leads => Text::plain("witness, leads"),
+        NodeRole::Server if node.witness && node.is_leader => Text::plain("witness, leads"),
         NodeRole::Server if node.witness && node.votes => Text::plain("witness"),
         NodeRole::Server if node.witness => Text::plain("witness, no vote"),
-        NodeRole::Server if node.leads => Text::plain("server, leads"),
+        NodeRole::Server if node.is_leader => Text::plain("server, leads"),
         NodeRole::Server if node.votes => Text::plain("server"),
         NodeRole::Server => Text::plain("server, no vote"),
     }
@@ -416,7 +418,7 @@ fn labels(facts: &HostFacts) -> Text {
 }
 
 fn unreachable(screen: &Screen, node: &NodeStatus) -> String {
-    node.last_heard.map_or_else(|| "unreachable".to_owned(), |at| format!("unreachable for {}", screen.ago(at)))
+    node.last_contact_at.map_or_else(|| "unreachable".to_owned(), |at| format!("unreachable for {}", screen.ago(at)))
 }
 
 /// One service in detail.
@@ -474,7 +476,7 @@ pub fn service(
     if let Some(rollout) = &service.rollout {
         let verb = if rollout.back { "rolling back" } else { "rolling out" };
         let mut text = format!("{verb} {} for {}", rollout.to, screen.ago(rollout.started));
-        if let Some(reason) = &rollout.because {
+        if let Some(reason) = &rollout.reason {
             text.push_str(&format!(": {reason}"));
         }
         push_field("rollout", Text::plain(text));
@@ -567,8 +569,8 @@ pub fn schedule(screen: &Screen, cron: &str, record: &ScheduleRecord) -> Text {
         return text.and(TextStyle::Cyan, format!(", the run due {} is running on {replica}", date(*due)));
     }
 
-    let Some(LastRun { due, replica: _, ending }) = &record.last else { return text };
-    let (style, outcome) = match ending {
+    let Some(LastRun { due, replica: _, end_reason }) = &record.last else { return text };
+    let (style, outcome) = match end_reason {
         RunOutcome::Done => (TextStyle::Dim, "succeeded".to_owned()),
         RunOutcome::Failed { reason } => (TextStyle::Red, format!("failed: {reason}")),
         RunOutcome::Skipped { reason } => (TextStyle::Yellow, format!("skipped: {reason}")),
@@ -635,7 +637,7 @@ pub fn phase(replica: &ReplicaStatus) -> (TextStyle, String) {
         Phase::Ready if replica.once => "running once",
         Phase::Ready if replica.leaving => "draining",
         Phase::Unknown => "unknown, no recent report",
-        phase => phase_word(phase),
+        phase => phase_label(phase),
     };
     (style, replica.pulling.map_or_else(|| word.to_owned(), |pulling| pulling.to_string()))
 }
@@ -678,7 +680,7 @@ pub fn waits(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> 
 
 /// Describes one reason, with the pull progress and the timeout if it concerns a replica of the current rollout.
 fn describe_wait(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus, reason: &Waiting) -> String {
-    let Waiting::ForReady { replica, trouble: error, .. } = reason else {
+    let Waiting::ForReady { replica, current_error: error, .. } = reason else {
         return waiting(screen, nodes, &service.replicas, reason);
     };
     let forward = service.rollout.as_ref().filter(|rollout| !rollout.back);
@@ -695,7 +697,7 @@ fn describe_wait(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus,
 
     // This is the same start time that the rollout uses.
     let since = replica.placed + Duration::from_millis(replica.pulled.map_or(0, |pulled| pulled.millis));
-    let reason = Waiting::ForReady { replica: replica.id, since, trouble: error.clone() };
+    let reason = Waiting::ForReady { replica: replica.id, since, current_error: error.clone() };
     let text = waiting(screen, nodes, &service.replicas, &reason);
     match rollout.ready_timeout_secs {
         _ if replica.phase == Phase::Pulling => text,
@@ -712,7 +714,7 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
     };
 
     match waiting {
-        Waiting::ForReady { replica, since, trouble: error } => {
+        Waiting::ForReady { replica, since, current_error: error } => {
             let mut text = format!("for {replica} to become ready, {} so far", screen.ago(*since));
             if let Some(error) = error {
                 text.push_str(&format!(": {}", cause(&error.cause)));
@@ -725,7 +727,7 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
             }
             text
         }
-        Waiting::ForRoom { refused } => {
+        Waiting::ForCapacity { refused } => {
             let reasons: Vec<String> = refused
                 .iter()
                 .map(|(node, rejection)| {
@@ -737,9 +739,9 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
                 reasons => format!("for capacity on a node ({})", reasons.join("; ")),
             }
         }
-        Waiting::ForNode { node, last_heard } => {
+        Waiting::ForNode { node, last_contact_at } => {
             let node = node_name(*node).map_or_else(|| "its node".to_owned(), |name| format!("node {name}"));
-            let awaited = match last_heard {
+            let awaited = match last_contact_at {
                 Some(at) => format!("{node}, unreachable for {}", screen.ago(*at)),
                 None => format!("the first report of {node}"),
             };
@@ -760,7 +762,9 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
         Waiting::ForImageCopy { error: None } => "for a copy of the image on a second node".to_owned(),
         Waiting::ForImageCopy { error: Some(error) } => format!("for a copy of the image on a second node: {error}"),
         Waiting::ForProxies => "for the proxies to apply the new routes".to_owned(),
-        Waiting::ForTaker { route, service } => format!("for {service} to become ready and take over {}", route.0),
+        Waiting::ForRouteHandover { route, service } => {
+            format!("for {service} to become ready and take over {}", route.0)
+        }
         Waiting::ForPromotion { revision, weight } => {
             format!("for your decision: {revision} gets {weight}% of the requests; `orca promote` or `orca rollback`")
         }
@@ -807,8 +811,8 @@ pub fn cause(cause: &Cause) -> String {
         Cause::Exited => "it exited".to_owned(),
         Cause::Vanished | Cause::Lost => "its container was removed".to_owned(),
         Cause::Disconnected { network, .. } => format!("its container was disconnected from the network {network}"),
-        Cause::ProbeFailing { check, saw, .. } => format!("{check} -> {}", saw_words(saw)),
-        Cause::NotAlive { check, saw } => format!("not alive: {check} -> {}", saw_words(saw)),
+        Cause::ProbeFailing { check, probe_failure, .. } => format!("{check} -> {}", saw_words(probe_failure)),
+        Cause::NotAlive { check, probe_failure } => format!("not alive: {check} -> {}", saw_words(probe_failure)),
     }
 }
 
@@ -950,17 +954,17 @@ mod tests {
             name: "n2".to_owned(),
             address: "10.0.0.6".to_owned(),
             role: NodeRole::Agent,
-            duty: Availability::Drain,
+            availability: Availability::Drain,
             votes: false,
-            leads: false,
+            is_leader: false,
             ..first.clone()
         };
         let learner = NodeStatus {
             name: "n3".to_owned(),
             condition: NodeCondition::Suspect,
-            last_heard: Some(at(5)),
+            last_contact_at: Some(at(5)),
             votes: false,
-            leads: false,
+            is_leader: false,
             facts: None,
             ..first.clone()
         };
@@ -1003,7 +1007,7 @@ mod tests {
     fn a_schedule_shows_its_last_outcome_and_its_next_run() {
         let due = at(60);
         let failed = RunOutcome::Failed { reason: "exit code 1".to_owned() };
-        let last = |ending| Some(LastRun { due, replica: Some(ReplicaId(1)), ending });
+        let last = |end_reason| Some(LastRun { due, replica: Some(ReplicaId(1)), end_reason });
         let record = ScheduleRecord { next: Some(sample::NOW), ..ScheduleRecord::default() };
         let run = Some(Run { due, replica: ReplicaId(1) });
         let records = [
@@ -1064,7 +1068,7 @@ mod tests {
     #[test]
     fn every_reason_to_wait_is_a_sentence() {
         let rejection =
-            NodeRejection::Memory { wanted: Memory(1 << 30), free: Memory(256 << 20), total: Memory(2 << 30) };
+            NodeRejection::Memory { required: Memory(1 << 30), free: Memory(256 << 20), total: Memory(2 << 30) };
         let measured = |until, requests| Waiting::ForMeasurement {
             revision: Revision(5),
             weight: 20,
@@ -1073,16 +1077,16 @@ mod tests {
             requests_min: 20,
         };
         let reasons = [
-            Waiting::ForReady { replica: ReplicaId(7), since: at(12), trouble: None },
-            Waiting::ForRoom { refused: BTreeMap::from([(NodeId(1), rejection)]) },
-            Waiting::ForRoom { refused: BTreeMap::new() },
-            Waiting::ForNode { node: NodeId(2), last_heard: Some(at(90)) },
+            Waiting::ForReady { replica: ReplicaId(7), since: at(12), current_error: None },
+            Waiting::ForCapacity { refused: BTreeMap::from([(NodeId(1), rejection)]) },
+            Waiting::ForCapacity { refused: BTreeMap::new() },
+            Waiting::ForNode { node: NodeId(2), last_contact_at: Some(at(90)) },
             Waiting::ForDependency { service: Label::new("db").unwrap() },
             Waiting::ForAttempt { number: 4 },
             Waiting::ForDrain { replica: ReplicaId(3), in_flight: 31, until: sample::NOW + Duration::from_secs(20) },
             Waiting::ForStop { replica: ReplicaId(3) },
             Waiting::ForProxies,
-            Waiting::ForTaker {
+            Waiting::ForRouteHandover {
                 route: RouteKey::try_from("shop.example.com/cart".to_owned()).unwrap(),
                 service: "shop/cart".parse().unwrap(),
             },

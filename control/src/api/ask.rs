@@ -9,11 +9,11 @@ use orca_config::generate::Draft;
 use orca_config::toml::{SourceFile, render};
 use orca_config::{generate, toml};
 use orca_diagnose::ask::{self, Facts, Line, QUESTION_LENGTH_MAX, cite, prompt};
-use orca_model::diagnosis::answer::Answer as Diagnosis;
+use orca_model::diagnosis::ask::AskResult as Diagnosis;
 use orca_model::id::ServiceName;
 use orca_model::state::State;
 use orca_wire::message::client::{
-    Answered, Ask, Conversation, Generate, Generated, LogsQuery, Prose, Refused, Response,
+    Ask, AskResponse, Conversation, Generate, Generated, LogsQuery, ModelExplanation, Refused, Response,
 };
 use tokio::time::timeout;
 
@@ -38,13 +38,13 @@ const TRIES_MAX: u32 = 3;
 const GENERATION_TIMEOUT: Duration = Duration::from_secs(80);
 
 pub async fn ask(core: &Arc<Core>, caller: &Caller, ask: Ask) -> ApiResult {
-    core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
     let Ask { question, before, without_model } = ask;
     check_length(&question)?;
 
     if stale::is_active() {
-        let response = Answered { answer: stale::diagnosis(core), prose: None, model_failed: None };
-        return Ok(Response::Answered(Box::new(response)));
+        let response = AskResponse { answer: stale::diagnosis(core), explanation: None, model_failed: None };
+        return Ok(Response::AskResponse(Box::new(response)));
     }
 
     let (diagnosis, turns) = match before {
@@ -53,19 +53,19 @@ pub async fn ask(core: &Arc<Core>, caller: &Caller, ask: Ask) -> ApiResult {
     };
 
     let state = core.raft.state();
-    let mut response = Answered { answer: diagnosis, prose: None, model_failed: None };
+    let mut response = AskResponse { answer: diagnosis, explanation: None, model_failed: None };
     if let Some(ai) = state.settings.ai.as_ref().filter(|_| !without_model) {
         let summarizing = async {
             let model = Model::open(ai, &state, &core.vault).await?;
             summarize(&model, &response.answer, &question, &turns).await
         };
         match summarizing.await {
-            Ok(prose) => response.prose = Some(prose),
+            Ok(explanation) => response.explanation = Some(explanation),
             Err(error) => response.model_failed = Some(format!("{}: {error}", ai.model)),
         }
     }
 
-    Ok(Response::Answered(Box::new(response)))
+    Ok(Response::AskResponse(Box::new(response)))
 }
 
 fn check_length(text: &str) -> Result<(), Refused> {
@@ -129,7 +129,7 @@ async fn summarize(
     diagnosis: &Diagnosis,
     question: &str,
     turns: &[(String, String)],
-) -> Result<Prose, ModelError> {
+) -> Result<ModelExplanation, ModelError> {
     let instructions = Message::system(format!("{}\n\n{}", prompt::RULES, prompt::evidence(diagnosis)));
     let mut messages = vec![instructions.with_length_max(prompt::RULES.len() + prompt::SHOWN_MAX)];
     for (earlier_question, reply) in turns.iter().skip(turns.len().saturating_sub(TURNS_MAX)) {
@@ -143,12 +143,12 @@ async fn summarize(
     messages.push(Message::user(question));
 
     let text = model.complete(&messages).await?;
-    Ok(Prose { model: model.name().to_owned(), claims: cite::claims(&text, diagnosis.evidence.len()) })
+    Ok(ModelExplanation { model: model.name().to_owned(), claims: cite::claims(&text, diagnosis.evidence.len()) })
 }
 
 pub async fn generate(core: &Core, caller: &Caller, generate: Generate) -> ApiResult {
-    let Generate { wanted: description, project, without_model } = generate;
-    core.authorise(caller, Verb::Plan, Object::Project(&project))?;
+    let Generate { description, project, without_model } = generate;
+    core.authorize(caller, Verb::Plan, Object::Project(&project))?;
     check_length(&description)?;
 
     let draft = generate::draft(&description, &project);
@@ -193,7 +193,7 @@ async fn generate_with_model(
     let mut last_error = String::new();
     for _ in 0..TRIES_MAX {
         let reply = model.complete(&messages).await.map_err(|error| error.to_string())?;
-        let file = SourceFile { name: "service.toml".to_owned(), text: generate::file_in(&reply) };
+        let file = SourceFile { name: "service.toml".to_owned(), text: generate::extract_file(&reply) };
         match toml::project(&file, project) {
             Ok(parsed) if !parsed.services.is_empty() => {
                 let notes = generate::steps(&parsed);

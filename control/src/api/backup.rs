@@ -26,11 +26,11 @@ use crate::refusal::{conflict, invalid};
 const KEY_LENGTH_MIN: usize = 8;
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::See, Object::from(caller.project.as_ref()))?;
-    let RepositoryListing { snapshots, states, unread } = match backup::list(core).await {
+    core.authorize(caller, Verb::See, Object::from(caller.project.as_ref()))?;
+    let RepositoryListing { snapshots, states, read_errors } = match backup::list(core).await {
         Ok(listing) => listing,
         // The backups recorded in the cluster state are still worth showing.
-        Err(refused) => RepositoryListing { unread: vec![refused.message], ..RepositoryListing::default() },
+        Err(refused) => RepositoryListing { read_errors: vec![refused.message], ..RepositoryListing::default() },
     };
 
     let state = core.read().await?;
@@ -47,7 +47,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
         Some(_) => Vec::new(),
     };
 
-    Ok(Response::Backups(Box::new(BackupList { repository, volumes, states, unread })))
+    Ok(Response::Backups(Box::new(BackupList { repository, volumes, states, read_errors })))
 }
 
 fn auth_object(service: Option<&ServiceName>) -> Object<'_> {
@@ -60,7 +60,7 @@ pub fn create(
     service: Option<ServiceName>,
     exclude: Vec<String>,
 ) -> Result<Items<BackupStep>, Refused> {
-    core.authorise(caller, Verb::Operate, auth_object(service.as_ref()))?;
+    core.authorize(caller, Verb::Operate, auth_object(service.as_ref()))?;
 
     let (progress, items) = mpsc::channel(STREAM_QUEUE);
     let core = core.clone();
@@ -72,7 +72,7 @@ pub fn create(
 }
 
 pub fn drill(core: &Arc<Core>, caller: &Caller, service: Option<ServiceName>) -> Result<Items<BackupStep>, Refused> {
-    core.authorise(caller, Verb::Operate, auth_object(service.as_ref()))?;
+    core.authorize(caller, Verb::Operate, auth_object(service.as_ref()))?;
 
     let (progress, items) = mpsc::channel(STREAM_QUEUE);
     let core = core.clone();
@@ -89,7 +89,7 @@ pub fn restore(
     snapshot: Option<String>,
     target: Option<RestoreTarget>,
 ) -> Result<Items<BackupStep>, Refused> {
-    core.authorise(caller, Verb::Remove, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::Remove, Object::Project(&service.project))?;
 
     let (progress, items) = mpsc::channel(STREAM_QUEUE);
     let core = core.clone();
@@ -145,7 +145,7 @@ async fn send_error(progress: &ProgressSender, result: Result<(), Refused>) {
 
 /// Returns the key that opens the repository without this cluster. With `new_key`, replaces it first.
 pub async fn key(core: &Core, caller: &Caller, new_key: Option<Opaque>) -> ApiResult {
-    core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+    core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
 
     let new_key = new_key.map(|bytes| String::from_utf8(bytes.0).map(Zeroizing::new));
     let new_key = new_key.transpose().map_err(|_| invalid("the key is not UTF-8".to_owned(), None))?;

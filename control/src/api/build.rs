@@ -67,7 +67,7 @@ pub struct Build<'a> {
 
 /// Serves [`Request::Build`](orca_wire::message::client::Request::Build). The build is cancelled if the client leaves.
 pub async fn serve(core: &Core, caller: &Caller, request: BuildRequest, mut client: Stream) -> Result<(), StreamError> {
-    client.may_rest();
+    client.allow_long_pauses();
     let closed = client.closed();
     let building = Box::pin(async {
         let mut build = Build::new(core, caller, request, Some(&mut client)).await?;
@@ -81,7 +81,7 @@ pub async fn serve(core: &Core, caller: &Caller, request: BuildRequest, mut clie
         result = building => result,
         () = closed => return Err(StreamError::Cancelled),
     };
-    client.answer(&result.map_or_else(|refused| BuildMessage::Refused(Box::new(refused)), BuildMessage::Done)).await
+    client.respond(&result.map_or_else(|refused| BuildMessage::Refused(Box::new(refused)), BuildMessage::Done)).await
 }
 
 /// Ensures that the cluster has the image of every service with a build. Only a repository can be built here.
@@ -179,7 +179,7 @@ impl<'a> Build<'a> {
         // Even a dry run sends the credential to a host of the caller's choice.
         let has_credential = request.spec.repo.as_ref().is_some_and(|repo| repo.credential.is_some());
         let verb = if request.dry_run && !has_credential { Verb::Plan } else { Verb::Deploy };
-        core.authorise(caller, verb, Object::Project(&request.service.project))?;
+        core.authorize(caller, verb, Object::Project(&request.service.project))?;
 
         version::require(core, BUILDS).await?;
         request.spec.check().map_err(|reason| invalid(format!("{}: {reason}", request.service), None))?;
@@ -215,8 +215,9 @@ impl<'a> Build<'a> {
         let tree = Arc::clone(tree);
 
         let reading = spawn_blocking(move || {
-            let within = Some(tree.root.as_path());
-            let request = orca_source::Request { service: &service, build: &spec, directory: &directory, within };
+            let checkout_root = Some(tree.root.as_path());
+            let request =
+                orca_source::Request { service: &service, build: &spec, directory: &directory, checkout_root };
             orca_source::read(request).map_err(|error| {
                 let message = [vec![format!("{service}: {}", error.message)], error.why].concat().join(": ");
                 let message = message.replace(&format!("{}/", tree.root.display()), "");
@@ -380,7 +381,7 @@ impl<'a> Build<'a> {
     }
 
     fn may_reach_host(&self) -> bool {
-        auth::authorise(self.caller, Verb::ReachHost, Object::Cluster).is_ok()
+        auth::authorize(self.caller, Verb::ReachHost, Object::Cluster).is_ok()
     }
 
     fn client(&mut self) -> Result<&mut Stream, Refused> {

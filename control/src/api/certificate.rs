@@ -29,7 +29,7 @@ use crate::refusal::{conflict, invalid, not_found};
 pub type PendingSecrets<'a> = BTreeMap<&'a SecretName, &'a str>;
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
     let state = core.read().await?;
     let mut certificates = visible_certificates(&state, caller);
 
@@ -68,7 +68,7 @@ fn visible_certificates(state: &State, caller: &Caller) -> Vec<CertificateStatus
 
 /// Orders this host's certificate now, or those of all hosts whose last order failed.
 pub async fn retry(core: &Core, caller: &Caller, host: Option<String>) -> ApiResult {
-    core.authorise(caller, Verb::Operate, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::Operate, caller.project.as_ref().into())?;
     let state = core.read().await?;
     let visible = visible_certificates(&state, caller);
 
@@ -94,7 +94,7 @@ pub async fn retry(core: &Core, caller: &Caller, host: Option<String>) -> ApiRes
     for host in hosts.into_iter().filter(|host| !host.ordering) {
         // The CA's rate limits are shared by all users.
         if host.failure.is_none() && host.issuer.is_some() {
-            core.authorise(caller, Verb::ChangeSettings, Object::Cluster)?;
+            core.authorize(caller, Verb::ChangeSettings, Object::Cluster)?;
         }
         let update = CertificateUpdate::Retry { host: host.host.clone() };
         response = core.propose(caller, Command::Certificate(Box::new(update))).await?.response();

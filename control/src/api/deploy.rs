@@ -36,7 +36,7 @@ const DIGESTS_MAX: usize = 1_000;
 pub(crate) const CONFLICT_ATTEMPTS_MAX: u32 = 20;
 
 pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
-    core.authorise(caller, Verb::Plan, Object::Project(&deploy.project.name))?;
+    core.authorize(caller, Verb::Plan, Object::Project(&deploy.project.name))?;
     let has_selection = !deploy.only.is_empty();
     version::require(core, deploy.requirement()).await?;
 
@@ -96,7 +96,7 @@ fn check_planned_limits(core: &Core, state: &State, mut put: PutServices, outcom
 }
 
 pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
-    core.authorise(caller, Verb::Deploy, Object::Project(&deploy.project.name))?;
+    core.authorize(caller, Verb::Deploy, Object::Project(&deploy.project.name))?;
 
     let has_selection = !deploy.only.is_empty();
     let allow_host = deploy.allow_host.clone();
@@ -180,7 +180,7 @@ fn add_allowed_hosts(state: &State, settings: Option<Settings>, entries: &BTreeS
 
 /// Reduces the outcome to the services that the caller named, if it named any.
 fn keep_selected_services(outcome: PutOutcome, has_selection: bool) -> PutOutcome {
-    if has_selection { outcome.of_picked() } else { outcome }
+    if has_selection { outcome.without_unlisted() } else { outcome }
 }
 
 /// The scope of the caller's token: one project or the whole cluster.
@@ -201,8 +201,15 @@ fn mark_unchanged(mut outcome: PutOutcome) -> PutOutcome {
         Some((name, outcome))
     });
 
-    let PutOutcome { services: _, settings: _, unlisted, taken_away: _, untrusted: _, unplaced: _, warnings: _ } =
-        outcome;
+    let PutOutcome {
+        services: _,
+        settings: _,
+        unlisted,
+        revoked_host_access: _,
+        untrusted: _,
+        unplaced: _,
+        warnings: _,
+    } = outcome;
     PutOutcome { services: services.collect(), unlisted, ..PutOutcome::default() }
 }
 
@@ -239,7 +246,7 @@ fn build_command(deploy: Deploy) -> Result<PutServices, Refused> {
         replace,
         if_generation,
         settings: settings.map(Box::new),
-        recalls: true,
+        cancels_removal: true,
         addresses: true,
         images: BTreeMap::new(),
         built: BTreeMap::new(),
@@ -251,7 +258,7 @@ fn build_command(deploy: Deploy) -> Result<PutServices, Refused> {
 /// under the same name. Nothing is assumed about a node that does not respond.
 pub(super) async fn resolve_node_images(core: &Core, state: &State, put: &mut PutServices) {
     put.images.clear();
-    let mut names: BTreeSet<String> = put.images_that_may_have_moved(state).into_iter().map(str::to_owned).collect();
+    let mut names: BTreeSet<String> = put.mutable_image_names(state).into_iter().map(str::to_owned).collect();
     let copies_images = state.version >= ClusterVersion::V2;
     if copies_images || core.sessions.workers().await.len() > 1 {
         // Any of them may be in no registry.
@@ -271,11 +278,11 @@ pub(super) async fn resolve_node_images(core: &Core, state: &State, put: &mut Pu
         image.data_paths = None;
     }
 
-    put.note_built();
+    put.record_built_images();
     if copies_images {
         put.resolve_images(state);
     }
-    put.forget_images_that_stayed(state);
+    put.retain_changed_images(state);
 }
 
 /// Returns the settings if they differ from the current ones, which requires permission to change them. Deploying files
@@ -287,7 +294,7 @@ pub fn changed_settings(
     settings: Option<Settings>,
 ) -> Result<Option<Settings>, Refused> {
     let Some(settings) = settings.filter(|settings| *settings != state.settings) else { return Ok(None) };
-    core.authorise(caller, Verb::ChangeSettings, Object::Cluster).map_err(|refused| {
+    core.authorize(caller, Verb::ChangeSettings, Object::Cluster).map_err(|refused| {
         let differences = change::settings(&state.settings, &settings).join(", ");
         let message =
             format!("cluster.toml differs from the current settings ({differences}), and {}", refused.message);
@@ -347,7 +354,7 @@ pub(super) fn authorise_put(
             .as_ref()
             .is_ok_and(|outcome| matches!(outcome.services.get(&name), Some(ServiceOutcome::Unchanged { .. })));
         if !is_unchanged {
-            core.authorise(caller, Verb::ReachHost, Object::Cluster)?;
+            core.authorize(caller, Verb::ReachHost, Object::Cluster)?;
         }
     }
 
@@ -381,17 +388,21 @@ pub fn check_service(
     if service.host_demands().is_empty() {
         return Ok(());
     }
-    core.authorise(caller, Verb::ReachHost, Object::Cluster)?;
-    match settings.forbids(service).into_iter().next() {
+    core.authorize(caller, Verb::ReachHost, Object::Cluster)?;
+    match settings.forbidden_access(service).into_iter().next() {
         None => Ok(()),
-        Some(demand) => Err(refused(Refusal::HostForbidden { service: name.clone(), wanted: demand.into() })),
+        Some(demand) => Err(refused(Refusal::HostForbidden { service: name.clone(), required_access: demand.into() })),
     }
 }
 
 /// Checks that the caller may enter a service or change the code that it runs. If any revision has host access, this
 /// requires permission to grant host access.
-pub fn reaches_host(core: &Core, caller: &Caller, deployed: &Deployed) -> Result<(), Refused> {
-    if deployed.reaches_host() { core.authorise(caller, Verb::ReachHost, Object::Cluster) } else { Ok(()) }
+pub fn has_revision_with_host_access(core: &Core, caller: &Caller, deployed: &Deployed) -> Result<(), Refused> {
+    if deployed.has_revision_with_host_access() {
+        core.authorize(caller, Verb::ReachHost, Object::Cluster)
+    } else {
+        Ok(())
+    }
 }
 
 fn check_modules(core: &Core, services: &BTreeMap<Label, Service>) -> Result<(), Refused> {
@@ -414,7 +425,7 @@ fn check_modules(core: &Core, services: &BTreeMap<Label, Service>) -> Result<(),
 }
 
 pub fn missing_modules(core: &Core, caller: &Caller, digests: Vec<String>) -> ApiResult {
-    core.authorise(caller, Verb::UploadModule, Object::Cluster)?;
+    core.authorize(caller, Verb::UploadModule, Object::Cluster)?;
     if digests.len() > DIGESTS_MAX {
         return Err(invalid(
             format!("there are {} digests; the limit for one request is {DIGESTS_MAX}", digests.len()),
@@ -433,7 +444,7 @@ pub fn missing_modules(core: &Core, caller: &Caller, digests: Vec<String>) -> Ap
 
 /// Starts receiving a module upload.
 pub async fn receive_module(core: &Core, caller: &Caller, digest: &str, size: u64) -> Result<Upload, Refused> {
-    core.authorise(caller, Verb::UploadModule, Object::Cluster)?;
+    core.authorize(caller, Verb::UploadModule, Object::Cluster)?;
     let state = core.raft.state();
     core.blobs.receive(digest, size, &referenced_modules(&state)).await.map_err(blob_refusal)
 }

@@ -34,7 +34,7 @@ const LOCAL_SUBJECTS: [&str; 4] = ["store", "server disk", "server files", "unse
 const BUILDER_WAIT_MAX: Duration = Duration::from_secs(2);
 
 pub async fn doctor(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::Diagnose, Object::Cluster)?;
+    core.authorize(caller, Verb::Diagnose, Object::Cluster)?;
 
     // This check comes first, because it waits for an election to finish.
     let quorum = Box::pin(check_quorum(core, caller)).await;
@@ -92,7 +92,9 @@ async fn check_builders(core: &Core, overview: &Overview) -> Vec<Finding> {
 
     let mut checks = Vec::new();
     for node in connected.into_iter().filter(|node| state.version >= ClusterVersion::V2 && !state.is_witness(*node)) {
-        if overview.inventory.observed(node).is_some_and(has_engine) && !overview.inventory.is_silent(node, steady()) {
+        if overview.inventory.observed(node).is_some_and(has_engine)
+            && !overview.inventory.is_unreachable(node, steady())
+        {
             checks.push(async move {
                 let result = timeout(BUILDER_WAIT_MAX, core.sessions.builder(state, node, BuildRpc::Check)).await;
                 result.ok().map(|result| (state.node_name(node), result.err()))
@@ -234,7 +236,7 @@ mod tests {
             name: format!("n{id}"),
             votes: true,
             lag: 0,
-            silent: Some(Duration::ZERO),
+            since_last_response: Some(Duration::ZERO),
             is_rejoining: false,
             state_mismatch: None,
         }
@@ -251,7 +253,10 @@ mod tests {
 
         for (third, cause) in [
             (ServerReplication { lag: 101, ..server(3) }, "n3 does not replicate: it is 101 entries behind"),
-            (ServerReplication { silent: Some(Duration::from_secs(9)), ..server(3) }, "not responded for 9 s"),
+            (
+                ServerReplication { since_last_response: Some(Duration::from_secs(9)), ..server(3) },
+                "not responded for 9 s",
+            ),
             (ServerReplication { is_rejoining: true, ..server(3) }, "n3 lost its store"),
         ] {
             let finding = check(third);

@@ -27,7 +27,7 @@ const QUOTED_MAX: usize = 200;
 pub async fn exec(core: &Arc<Core>, caller: &Caller, exec: Exec, stream: Stream) -> Result<(), StreamError> {
     match start_command(core, caller, exec).await {
         Ok(rpc) => bridge(stream, rpc).await,
-        Err(refused) => stream.answer(&Response::Refused(refused)).await,
+        Err(refused) => stream.respond(&Response::Refused(refused)).await,
     }
 }
 
@@ -40,7 +40,7 @@ pub async fn connect(core: &Arc<Core>, caller: &Caller, connect: Connect, stream
     };
     match opened.await {
         Ok(rpc) => bridge(stream, rpc).await,
-        Err(refused) => stream.answer(&Response::Refused(refused)).await,
+        Err(refused) => stream.respond(&Response::Refused(refused)).await,
     }
 }
 
@@ -68,13 +68,13 @@ async fn find_running_replica(
     service: &ServiceName,
     replica: Option<ReplicaId>,
 ) -> Result<(ReplicaId, NodeId), Refused> {
-    core.authorise(caller, Verb::Exec, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::Exec, Object::Project(&service.project))?;
 
     let overview = core.overview().await?;
     let deployed = overview.state.services.get(service).ok_or_else(|| no_service(service))?;
     // Entering a service with host access is equivalent to accessing the host. The replica may run an earlier revision,
     // so all retained revisions are checked.
-    deploy::reaches_host(core, caller, deployed)?;
+    deploy::has_revision_with_host_access(core, caller, deployed)?;
     if deployed.spec().is_module() {
         let message = format!("{service} is a Wasm module, so it has no container to connect to");
         return Err(invalid(message, None));
@@ -101,7 +101,7 @@ async fn find_running_replica(
                 reason: Reason::Conflict,
                 message: format!("{service} has no running replica"),
                 hint: Some(format!("orca why {service}")),
-                unfit: Vec::new(),
+                conflicts: Vec::new(),
             },
         });
     };
@@ -110,7 +110,7 @@ async fn find_running_replica(
 
 /// Relays both directions until the command's exit has been reported or one side disconnects.
 async fn bridge(mut client: Stream, agent: Stream) -> Result<(), StreamError> {
-    client.may_rest();
+    client.allow_long_pauses();
     let client_closed = client.closed();
     let Stream { sender: mut client_sender, receiver: mut client_receiver } = client;
     let Stream { sender: mut agent_sender, receiver: mut agent_receiver } = agent;
@@ -152,15 +152,15 @@ mod tests {
         const CHUNK_COUNT: usize = 80;
         let (agent, server, _endpoints) = connections().await;
         let mut rpc = server.open(&()).await.unwrap();
-        rpc.may_rest();
+        rpc.allow_long_pauses();
         let mut agent_stream = agent.accept().await.unwrap();
         agent_stream.next_within::<()>(SOON).await.unwrap();
-        agent_stream.may_rest();
+        agent_stream.allow_long_pauses();
 
         let mut client = agent.open(&()).await.unwrap();
         let mut client_stream = server.accept().await.unwrap();
         client_stream.next_within::<()>(SOON).await.unwrap();
-        client_stream.sender.set_stall(Duration::from_millis(1));
+        client_stream.sender.set_stall_timeout(Duration::from_millis(1));
 
         let printing = tokio::spawn(async move {
             for _ in 0..CHUNK_COUNT {

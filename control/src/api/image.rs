@@ -10,7 +10,7 @@ use orca_model::command::requirement::IMAGE_COMMANDS;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::replica::Engine;
 use orca_model::spec::Source;
-use orca_model::spec::image::{LocalImage, LocalSource, can_move, check};
+use orca_model::spec::image::{LocalImage, LocalSource, check, is_mutable_tag};
 use orca_model::state::{Availability, RevisionRecord, State};
 use orca_model::version::ClusterVersion;
 use orca_wire::Stream;
@@ -18,7 +18,7 @@ use orca_wire::cause::chain;
 use orca_wire::message::agent::{AgentRpc, Images};
 use orca_wire::message::build::BuildCleanup;
 use orca_wire::message::client::Refused;
-use orca_wire::message::image::{Cleanup, ImageMessage, ImageRpc, NodeCleanup, SILENCE_MAX};
+use orca_wire::message::image::{Cleanup, ImageMessage, ImageRpc, NodeCleanup, TRANSFER_IDLE_TIMEOUT};
 use orca_wire::stream::StreamError;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -116,7 +116,7 @@ pub async fn look_up(core: &Core, state: &State, names: &BTreeSet<String>) -> BT
 async fn images_on(core: &Core, node: NodeId, names: BTreeSet<String>) -> Result<NodeImages, String> {
     let mut stream = core.call_agent(node, &AgentRpc::Images(names)).await.map_err(|error| chain(&error))?;
     match stream.next::<Images>().await {
-        Ok(Some(Images::Here(images))) => Ok(images),
+        Ok(Some(Images::Found(images))) => Ok(images),
         Ok(Some(Images::Failed { failed })) => Err(failed),
         Ok(None) => Err("the stream closed without a response".to_owned()),
         Err(error) => Err(chain(&error)),
@@ -127,7 +127,7 @@ async fn images_on(core: &Core, node: NodeId, names: BTreeSet<String>) -> Result
 pub async fn redeploy_command(core: &Core, state: &State, service: &ServiceName) -> Command {
     let source = state.services.get(service).map(|deployed| &deployed.spec().source);
     if let Some(Source::Image(name)) = source
-        && can_move(name)
+        && is_mutable_tag(name)
         && state.version >= ClusterVersion::V2
     {
         let node_images = look_up(core, state, &BTreeSet::from([name.clone()])).await;
@@ -145,17 +145,17 @@ pub async fn push(core: &Core, caller: &Caller, name: &str, mut client: Stream) 
         Ok(nodes) => ImageMessage::Stored { nodes },
         Err(refused) => ImageMessage::Refused(Box::new(refused)),
     };
-    client.answer(&result).await
+    client.respond(&result).await
 }
 
 /// Returns the names of the nodes that have stored the image.
 async fn store(core: &Core, caller: &Caller, name: &str, client: &mut Stream) -> Result<Vec<String>, Refused> {
     // Image names are shared by all projects, also by services with host access.
-    core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+    core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     version::require(core, IMAGE_COMMANDS).await?;
 
     check(name).map_err(|error| invalid(error.to_string(), None))?;
-    if !can_move(name) {
+    if !is_mutable_tag(name) {
         return Err(invalid("a pushed image is named by a tag, not by a digest".to_owned(), None));
     }
     if name.starts_with("orca.invalid/") {
@@ -244,7 +244,7 @@ fn candidates(core: &Core, state: &State, architecture: &str) -> Vec<NodeId> {
         })
     };
     let serving =
-        state.nodes.iter().filter(|(_, node)| !node.witness && !node.dead && node.duty == Availability::Serve);
+        state.nodes.iter().filter(|(_, node)| !node.witness && !node.dead && node.availability == Availability::Serve);
     serving.map(|(id, _)| *id).filter(is_suitable).collect()
 }
 
@@ -254,7 +254,7 @@ async fn open_receiver(core: &Core, node: NodeId, name: Option<&str>) -> Result<
 }
 
 pub async fn cleanup(core: &Core, caller: &Caller, dry_run: bool, recent: bool) -> Result<Items<NodeCleanup>, Refused> {
-    core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+    core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     version::require(core, IMAGE_COMMANDS).await?;
 
     let age_min = if recent { Duration::ZERO } else { CLEANUP_AGE_MIN };
@@ -288,7 +288,7 @@ pub async fn remove_unused(
 
 async fn clean_node(core: &Core, id: NodeId, node: String, rpc: &AgentRpc, builds: BuildCleanup) -> NodeCleanup {
     let report = match core.call_agent(id, rpc).await {
-        Ok(mut stream) => stream.next_within::<NodeCleanup>(SILENCE_MAX).await.map_err(|error| chain(&error)),
+        Ok(mut stream) => stream.next_within::<NodeCleanup>(TRANSFER_IDLE_TIMEOUT).await.map_err(|error| chain(&error)),
         Err(error) => Err(chain(&error)),
     };
     let mut report = match report {

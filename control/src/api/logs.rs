@@ -67,7 +67,7 @@ impl fmt::Display for LogReadError {
 type ReadResult = Result<LogLine, LogReadError>;
 
 pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Result<Items<LogLine>, Refused> {
-    core.authorise(caller, Verb::Logs, Object::Project(&query.service.project))?;
+    core.authorize(caller, Verb::Logs, Object::Project(&query.service.project))?;
     if query.tail.is_some_and(|tail| tail > TAIL_MAX) {
         return Err(invalid(format!("at most the last {TAIL_MAX} lines can be requested"), Some("use --since")));
     }
@@ -165,7 +165,7 @@ async fn past_sources(core: &Arc<Core>, query: &LogsQuery) -> BTreeSet<(ReplicaI
         let rpc = AgentRpc::PastLogs(query.service.clone());
         let response = async { core.call_agent(node, &rpc).await.ok()?.next::<PastLogs>().await.ok()? };
         match timeout(PAST_LOGS_TIMEOUT, response).await {
-            Ok(Some(PastLogs::Here(replicas))) => replicas.into_iter().map(|replica| (replica, node)).collect(),
+            Ok(Some(PastLogs::Found(replicas))) => replicas.into_iter().map(|replica| (replica, node)).collect(),
             Ok(Some(PastLogs::Failed { failed })) => {
                 warn!(node = %core.raft.state().node_name(node), failed, "the logs of removed replicas cannot be read");
                 Vec::new()

@@ -16,7 +16,7 @@ pub async fn history(core: &Core, caller: &Caller, subject: MetricSubject) -> Ap
         // These include the traffic of every project.
         MetricSubject::Cluster | MetricSubject::Node(_) => Object::Cluster,
     };
-    core.authorise(caller, Verb::See, object)?;
+    core.authorize(caller, Verb::See, object)?;
     let overview = core.overview().await?;
     let view = overview.view(steady());
     let recorder = core.metrics.lock().unwrap_or_else(PoisonError::into_inner);

@@ -164,7 +164,7 @@ async fn probe_address(address: &str) -> Result<(), String> {
 }
 
 pub async fn create_join_token(core: &Core, caller: &Caller, role: Option<NodeRole>, expires: Timestamp) -> ApiResult {
-    core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+    core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     let created = now();
     if expires <= created {
         return Err(invalid("the token would expire before it is created".to_owned(), None));
@@ -176,25 +176,25 @@ pub async fn create_join_token(core: &Core, caller: &Caller, role: Option<NodeRo
     Ok(Response::Token { id: token.id.clone(), text: token.reveal().to_string() })
 }
 
-pub async fn set_availability(core: &Core, caller: &Caller, node: &str, duty: Availability) -> ApiResult {
-    core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+pub async fn set_availability(core: &Core, caller: &Caller, node: &str, availability: Availability) -> ApiResult {
+    core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     let node = find_node(&*core.read().await?, node)?;
-    Ok(core.propose(caller, Command::SetNodeDuty { node, duty }).await?.response())
+    Ok(core.propose(caller, Command::SetNodeAvailability { node, availability }).await?.response())
 }
 
 pub async fn switch_dataplane(core: &Core, caller: &Caller, node: &str, on: bool) -> ApiResult {
-    core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+    core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     let state = core.read().await?;
     let id = find_node(&state, node)?;
 
     let switching = async {
-        let mut stream = core.call_agent(id, &AgentRpc::TurnDataPlane { on }).await.map_err(|error| chain(&error))?;
+        let mut stream = core.call_agent(id, &AgentRpc::SetDataPlane { on }).await.map_err(|error| chain(&error))?;
         stream.next_within::<DataPlaneSwitched>(DATAPLANE_SWITCH_TIMEOUT).await.map_err(|error| chain(&error))
     };
     let reason = match switching.await {
-        Ok(DataPlaneSwitched::Done { how }) => {
+        Ok(DataPlaneSwitched::Done { description }) => {
             info!(node = state.node_name(id), on, by = caller.name, "eBPF forwarding setting changed");
-            return Ok(Response::DataPlane { how });
+            return Ok(Response::DataPlane { description });
         }
         Ok(DataPlaneSwitched::Failed { failed }) | Err(failed) => failed,
     };
@@ -209,7 +209,7 @@ pub async fn switch_dataplane(core: &Core, caller: &Caller, node: &str, on: bool
 }
 
 pub async fn remove(core: &Core, caller: &Caller, node: &str) -> ApiResult {
-    core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+    core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     let node = find_node(&*core.read().await?, node)?;
     Ok(core.propose(caller, Command::RemoveNode { node }).await?.response())
 }

@@ -12,7 +12,7 @@ use crate::notify::Notifier;
 
 /// Sends a test message to every notification channel. A success clears the channel's earlier failures from the diagnosis.
 pub async fn test(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::ChangeSettings, Object::Cluster)?;
+    core.authorize(caller, Verb::ChangeSettings, Object::Cluster)?;
     let state = core.read().await?;
     let notifier = Notifier { raft: core.raft.clone(), vault: core.vault.clone(), overview: core.overview.clone() };
     let results = notifier.test(&state).await;

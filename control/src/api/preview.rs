@@ -43,7 +43,7 @@ struct Plan {
 }
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
     let state = core.read().await?;
     let visible = state.previews.iter().filter(|(_, preview)| caller.sees(&preview.from));
     let previews = visible.map(|(project, preview)| info(&state, project, preview)).collect();
@@ -51,7 +51,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 }
 
 pub async fn put(core: &Arc<Core>, caller: &Caller, request: PreviewRequest) -> ApiResult {
-    core.authorise(caller, Verb::Deploy, Object::Project(&request.wish.from))?;
+    core.authorize(caller, Verb::Deploy, Object::Project(&request.params.from))?;
     version::require(core, preview_secrets(!request.secrets.is_empty()).max(preview_data(request.with_data))).await?;
     if !request.with_data {
         return Box::pin(commit(core, caller, &request, &Copies::default())).await;
@@ -65,7 +65,7 @@ pub async fn put(core: &Arc<Core>, caller: &Caller, request: PreviewRequest) -> 
 }
 
 async fn put_with_data(core: &Core, caller: &Caller, request: &PreviewRequest) -> ApiResult {
-    let PreviewParams { from, name, .. } = &request.wish;
+    let PreviewParams { from, name, .. } = &request.params;
     wait_for_removal(core, from, name).await?;
     // Nothing is copied for a preview that would be refused.
     let Plan { command, .. } = Box::pin(plan(core, caller, request)).await?;
@@ -110,7 +110,7 @@ pub fn find<'a>(state: &'a State, from: &Label, name: &Label) -> Option<(&'a Lab
 
 /// Derives and validates the preview from the current state.
 async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<Plan, Refused> {
-    let PreviewRequest { wish: params, secrets: own_secrets, inherit, with_data } = request;
+    let PreviewRequest { params, secrets: own_secrets, inherit, with_data } = request;
     let accepted = inherit.iter().cloned().collect();
     let state = core.read().await?;
     let PreviewServices { project, mut notes } =
@@ -130,7 +130,7 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
         // The authorization holds only for this generation of the state.
         if_generation: caller.project.is_some().then_some(state.generation),
         settings: None,
-        recalls: true,
+        cancels_removal: true,
         addresses: true,
         images: BTreeMap::new(),
         built: BTreeMap::new(),
@@ -156,7 +156,7 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     let inherited = secrets::check(core, &preview_state, &put.project, &put.services, &addresses, &accepted)?;
     notes.extend(inherited.warnings);
 
-    let previewed = preview_within(&preview_state, &put, caller_scope(caller), &Limits::OURS);
+    let previewed = preview_within(&preview_state, &put, caller_scope(caller), &Limits::CURRENT);
     let (outcome, _) = authorise_put(core, caller, &preview_state, &put, previewed)?;
     certificate::check_services(core, &preview_state, &put.project, &put.services)?;
     if *with_data && state.previews.contains_key(&put.project) {
@@ -185,7 +185,7 @@ async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: 
         }
     };
 
-    let params = &request.wish;
+    let params = &request.params;
     notes.extend(copies.0.keys().map(|volume| format!("{volume} is a copy of {}/{}", params.from, volume.volume)));
     let outcome = match changed.detail {
         Some(Detail::Put(outcome)) => outcome,
@@ -201,7 +201,7 @@ async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: 
 }
 
 pub async fn remove(core: &Core, caller: &Caller, project: Label) -> ApiResult {
-    core.authorise(caller, Verb::Remove, Object::Project(&project))?;
+    core.authorize(caller, Verb::Remove, Object::Project(&project))?;
     Ok(core.propose(caller, Command::RemovePreview { project }).await?.response())
 }
 
@@ -225,7 +225,7 @@ fn info(state: &State, project: &Label, preview: &Preview) -> PreviewInfo {
         name: preview.name.clone(),
         from: preview.from.clone(),
         project: project.clone(),
-        ends: Timestamp(preview.ends().0.saturating_add_signed(state.clock_ahead)),
+        ends: Timestamp(preview.expires_at().0.saturating_add_signed(state.clock_ahead)),
         ending: services().all(|(_, deployed)| deployed.removal.is_some()),
         hosts,
     }

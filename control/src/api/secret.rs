@@ -38,7 +38,7 @@ pub async fn set_bytes(core: &Core, caller: &Caller, name: SecretName, value: Ve
 
 async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)>) -> ApiResult {
     for (name, _) in &secrets {
-        authorise_change(core, caller, name)?;
+        authorize_change(core, caller, name)?;
     }
     if secrets.iter().any(|(_, secret)| str::from_utf8(secret.expose()).is_err()) {
         version::require(core, BINARY_SECRET).await?;
@@ -62,9 +62,9 @@ async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)
 }
 
 /// A secret in the settings scope is part of the settings: its value can be the address that events are sent to.
-pub(crate) fn authorise_change(core: &Core, caller: &Caller, name: &SecretName) -> Result<(), Refused> {
+pub(crate) fn authorize_change(core: &Core, caller: &Caller, name: &SecretName) -> Result<(), Refused> {
     let verb = if name.is_in_settings() { Verb::ChangeSettings } else { Verb::ChangeSecrets };
-    core.authorise(caller, verb, Object::from(name.project()))
+    core.authorize(caller, verb, Object::from(name.project()))
 }
 
 /// The version is an input to sealing, so it is chosen first. The loser of a race retries with a new version.
@@ -78,7 +78,9 @@ async fn set_one(core: &Core, caller: &Caller, name: SecretName, secret: &Secret
         match core.apply(caller, command).await? {
             Ok(changed) => return Ok(changed),
             // A concurrent rotation may have finished and removed the key.
-            Err(refusal @ (Refusal::SecretMoved { .. } | Refusal::NoDataKey(_))) => last_conflict = Some(refusal),
+            Err(refusal @ (Refusal::SecretVersionConflict { .. } | Refusal::NoDataKey(_))) => {
+                last_conflict = Some(refusal)
+            }
             Err(other) => return Err(refused(other)),
         }
     }
@@ -129,7 +131,7 @@ pub(crate) async fn data_key(core: &Core, caller: &Caller, scope: Scope) -> Resu
 
 pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiResult {
     let project = project.or_else(|| caller.project.clone());
-    core.authorise(caller, Verb::ListSecrets, Object::from(project.as_ref()))?;
+    core.authorize(caller, Verb::ListSecrets, Object::from(project.as_ref()))?;
     let state = core.read().await?;
 
     // A project's list has its own secrets and the global ones that it may use. Without a project, all are listed.
@@ -156,7 +158,7 @@ pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiRe
 }
 
 pub async fn remove(core: &Core, caller: &Caller, name: SecretName) -> ApiResult {
-    authorise_change(core, caller, &name)?;
+    authorize_change(core, caller, &name)?;
     // Not checked in `apply`, because existing log entries were accepted without this check.
     let users = core.read().await?.secret_settings(&name);
     if !users.is_empty() {
@@ -172,9 +174,9 @@ pub async fn remove(core: &Core, caller: &Caller, name: SecretName) -> ApiResult
 /// change, so nothing is restarted. Without a project, rotates the global scope and, for an administrator, the settings
 /// scope.
 pub async fn rotate(core: &Core, caller: &Caller, project: Option<Label>) -> ApiResult {
-    core.authorise(caller, Verb::ChangeSecrets, Object::from(project.as_ref()))?;
+    core.authorize(caller, Verb::ChangeSecrets, Object::from(project.as_ref()))?;
     let has_settings = core.read().await?.secrets.keys().any(SecretName::is_in_settings);
-    if project.is_none() && has_settings && auth::authorise(caller, Verb::ChangeSettings, Object::Cluster).is_ok() {
+    if project.is_none() && has_settings && auth::authorize(caller, Verb::ChangeSettings, Object::Cluster).is_ok() {
         rotate_scope(core, caller, Scope::Settings).await?;
     }
     rotate_scope(core, caller, project.map_or(Scope::Global, Scope::Project)).await
@@ -189,7 +191,9 @@ async fn rotate_scope(core: &Core, caller: &Caller, scope: Scope) -> ApiResult {
         match core.apply(caller, command).await? {
             Ok(changed) if is_last_step => return Ok(changed.response()),
             Ok(_) => {}
-            Err(refusal @ (Refusal::SecretMoved { .. } | Refusal::DataKeyTaken(_) | Refusal::NoDataKey(_))) => {
+            Err(
+                refusal @ (Refusal::SecretVersionConflict { .. } | Refusal::DataKeyTaken(_) | Refusal::NoDataKey(_)),
+            ) => {
                 last_conflict = Some(refusal);
                 conflict_count += 1;
             }
@@ -202,7 +206,7 @@ async fn rotate_scope(core: &Core, caller: &Caller, scope: Scope) -> ApiResult {
 
 fn next_rotation_command(state: &State, vault: &Vault, scope: &Scope) -> Result<Command, VaultError> {
     let now = now();
-    Ok(match state.next_of_rotation(scope, now, RESEALED_BYTES_MAX) {
+    Ok(match state.next_rotation_step(scope, now, RESEALED_BYTES_MAX) {
         RotationStep::NewKey { version } => {
             Command::NewDataKey { key: vault.new_data_key(scope.clone(), version, now), rotates: true }
         }

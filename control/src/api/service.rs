@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::apply::put::{taken_away, untrusted};
+use orca_cluster::apply::put::{revoked_host_access, untrusted};
 use orca_cluster::apply::service::{check_rollback, check_scale};
 use orca_cluster::apply::{host, warning};
 use orca_cluster::guard::Intent;
@@ -28,7 +28,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A dry run of [`set_settings`].
 pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> ApiResult {
-    core.authorise(caller, Verb::Plan, Object::Cluster)?;
+    core.authorize(caller, Verb::Plan, Object::Cluster)?;
     version::require(core, requirement::spec::settings(&settings)).await?;
     let state = core.read().await?;
     let settings = deploy::changed_settings(core, caller, &state, Some(settings))?;
@@ -37,7 +37,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
     let acme = orca_cluster::plan::certificate::warnings(&state, settings.as_ref().unwrap_or(&state.settings));
     let outcome = settings.map(|settings| PutOutcome {
         settings: change::settings(&state.settings, &settings),
-        taken_away: taken_away(&state, &settings, None),
+        revoked_host_access: revoked_host_access(&state, &settings, None),
         untrusted: untrusted(&state, Some(&settings), None),
         warnings: warning::of_settings(&state.settings, &settings),
         ..PutOutcome::default()
@@ -50,7 +50,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
 }
 
 pub async fn set_settings(core: &Core, caller: &Caller, settings: Settings) -> ApiResult {
-    core.authorise(caller, Verb::ChangeSettings, Object::Cluster)?;
+    core.authorize(caller, Verb::ChangeSettings, Object::Cluster)?;
     if let Some(problem) = check::settings(&settings).first() {
         return Err(invalid(problem.to_string(), problem.hint.as_deref()));
     }
@@ -65,7 +65,7 @@ pub async fn scale(
     replicas: u32,
     allow_empty_volumes: bool,
 ) -> ApiResult {
-    core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
     // Checked here instead of at apply time: the effect of a log entry must not change when the rules do.
     check_scale(&*core.read().await?, &service, replicas).map_err(refused)?;
     propose_guarded(core, caller, Command::Scale { service, replicas }, allow_empty_volumes).await
@@ -82,7 +82,7 @@ pub async fn start(core: &Core, caller: &Caller, service: ServiceName) -> ApiRes
 /// Succeeds only when every node that is not dead has applied the mode, because the caller may next start work that
 /// must not overlap with new requests.
 pub async fn set_maintenance(core: &Core, caller: &Caller, service: ServiceName, enabled: bool) -> ApiResult {
-    core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
     let changed = core.propose(caller, Command::SetMaintenance { service: service.clone(), enabled }).await?;
     let generation = changed.generation;
 
@@ -115,10 +115,10 @@ pub async fn restart(core: &Core, caller: &Caller, service: ServiceName) -> ApiR
 
 /// The image name may now resolve to another image, so for a service with host access this is equivalent to a deploy.
 pub async fn redeploy(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
-    core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
     let state = core.read().await?;
     if let Some(deployed) = state.services.get(&service) {
-        deploy::reaches_host(core, caller, deployed)?;
+        deploy::has_revision_with_host_access(core, caller, deployed)?;
     }
     let command = super::image::redeploy_command(core, &state, &service).await;
     operate(core, caller, &service, command).await
@@ -139,11 +139,11 @@ pub async fn run_once(
     input: Option<InputMode>,
 ) -> ApiResult {
     let verb = if command.is_empty() { Verb::Operate } else { Verb::Exec };
-    core.authorise(caller, verb, Object::Project(&service.project))?;
+    core.authorize(caller, verb, Object::Project(&service.project))?;
 
     let state = core.read().await?;
     if let Some(deployed) = state.services.get(&service).filter(|_| !command.is_empty()) {
-        deploy::reaches_host(core, caller, deployed)?;
+        deploy::has_revision_with_host_access(core, caller, deployed)?;
     }
 
     // A job is retried, and its input could not be repeated.
@@ -165,7 +165,7 @@ pub async fn stop_attempt(core: &Core, caller: &Caller, service: ServiceName, at
 }
 
 pub async fn remove(core: &Core, caller: &Caller, service: ServiceName, volumes: bool) -> ApiResult {
-    core.authorise(caller, Verb::Remove, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::Remove, Object::Project(&service.project))?;
     Ok(core.propose(caller, Command::Remove { service, volumes }).await?.response())
 }
 
@@ -177,7 +177,7 @@ pub async fn rollback(
     mut to: Option<Revision>,
     allow_empty_volumes: bool,
 ) -> ApiResult {
-    core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
     let state = core.read().await?;
     if let Some(deployed) = state.services.get(&service) {
         to = to.or_else(|| deployed.rollback_target());
@@ -201,6 +201,6 @@ async fn propose_guarded(core: &Core, caller: &Caller, command: Command, allow_e
 }
 
 async fn operate(core: &Core, caller: &Caller, service: &ServiceName, command: Command) -> ApiResult {
-    core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
     Ok(core.propose(caller, command).await?.response())
 }

@@ -41,7 +41,7 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
         Some(service) => Object::Project(&service.project),
         None => caller.project.as_ref().into(),
     };
-    core.authorise(caller, Verb::See, object)?;
+    core.authorize(caller, Verb::See, object)?;
 
     let disk = health::probe_disk_briefly(core).await;
     let overview = core.overview().await?;
@@ -70,7 +70,7 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
 }
 
 pub async fn why(core: &Arc<Core>, caller: &Caller, service: ServiceName) -> ApiResult {
-    core.authorise(caller, Verb::See, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::See, Object::Project(&service.project))?;
 
     let disk = health::probe_disk(core).await;
     let overview = core.overview().await?;
@@ -95,7 +95,7 @@ pub async fn why(core: &Arc<Core>, caller: &Caller, service: ServiceName) -> Api
 }
 
 pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
-    core.authorise(caller, Verb::See, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::See, Object::Project(&service.project))?;
     let state = core.read().await?;
     let deployed = state.services.get(&service).ok_or_else(|| no_service(&service))?;
 
@@ -119,12 +119,16 @@ pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> ApiR
     });
 
     let revisions = revisions.collect();
-    Ok(Response::History { service, revisions, receipts: deployed.receipts.iter().map(Receipt::told).collect() })
+    Ok(Response::History {
+        service,
+        revisions,
+        receipts: deployed.receipts.iter().map(Receipt::without_counters).collect(),
+    })
 }
 
 /// Only for callers who could have written the spec, because `env` may contain passwords.
 pub async fn spec(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
-    core.authorise(caller, Verb::Deploy, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::Deploy, Object::Project(&service.project))?;
     let state = core.read().await?;
     let deployed = state.services.get(&service).ok_or_else(|| no_service(&service))?;
     Ok(Response::Spec { revision: deployed.target, spec: Box::new(deployed.spec().clone()), service })
@@ -136,7 +140,7 @@ pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>
         Some(service) => Object::Project(&service.project),
         None => caller.project.as_ref().into(),
     };
-    core.authorise(caller, Verb::See, object)?;
+    core.authorize(caller, Verb::See, object)?;
 
     let overview = core.overview().await?;
     let view = overview.view(steady());
@@ -159,13 +163,13 @@ pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>
 
 /// Available to every caller, since any user of `orca` may want to update it.
 pub fn update_source(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
     Ok(Response::UpdateSource { update: core.raft.state().settings.update.clone() })
 }
 
 /// Nodes are shared by all projects, so every token sees them.
 pub async fn nodes(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
     let overview = core.overview().await?;
     let mut nodes = status::nodes(overview.view(steady()));
     complete_nodes(core, &mut nodes);
@@ -180,7 +184,7 @@ fn complete_nodes(core: &Core, nodes: &mut [NodeStatus]) {
     }
     let leader = core.raft.metrics().leader;
     for node in nodes {
-        node.leads = leader.map(RaftId::node) == Some(node.id);
+        node.is_leader = leader.map(RaftId::node) == Some(node.id);
     }
 }
 
@@ -229,11 +233,11 @@ pub async fn watch(
     }
 
     for service in &services {
-        core.authorise(caller, Verb::See, Object::Project(&service.project))?;
+        core.authorize(caller, Verb::See, Object::Project(&service.project))?;
     }
     let target = match services.is_empty() {
         true => {
-            core.authorise(caller, Verb::See, caller.project.as_ref().into())?;
+            core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
             WatchTarget::All { project: caller.project.clone() }
         }
         false => WatchTarget::Named(services),
@@ -275,13 +279,8 @@ async fn send_updates(
 
             if has_changes || !events.is_empty() {
                 let removed = only_changes.then_some(removed);
-                let progress = Progress {
-                    generation: overview.state.generation,
-                    at: now(),
-                    services: statuses,
-                    events,
-                    gone: removed,
-                };
+                let progress =
+                    Progress { generation: overview.state.generation, at: now(), services: statuses, events, removed };
                 if sender.send(Ok(progress)).await.is_err() {
                     return;
                 }

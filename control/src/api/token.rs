@@ -47,7 +47,7 @@ fn is_visible_to(caller: &Caller, token: &TokenRecord) -> bool {
 }
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::ListTokens, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::ListTokens, caller.project.as_ref().into())?;
     let state = core.read().await?;
     let visible = state.tokens.iter().filter(|(_, token)| is_visible_to(caller, token));
     let tokens = visible.map(|(id, token)| TokenInfo {
@@ -72,7 +72,7 @@ pub async fn revoke(core: &Core, caller: &Caller, id: TokenId) -> ApiResult {
 }
 
 pub fn whoami(core: &Arc<Core>, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::Whoami, Object::Cluster)?;
+    core.authorize(caller, Verb::Whoami, Object::Cluster)?;
     let state = core.raft.state();
     Ok(Response::Whoami {
         name: caller.name.clone(),

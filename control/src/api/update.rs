@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const EVENT_LENGTH_MAX: usize = 500;
 
 pub async fn handle(core: &Core, caller: &Caller, request: UpdateRequest, client: &mut Stream) -> ApiResult {
-    core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+    core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     version::require(core, Requirement::new(ClusterVersion::V2, "`orca update`")).await?;
 
     let is_upload = request.is_upload();
@@ -61,7 +61,7 @@ async fn relay(
 ) -> Result<UpdateResponse, String> {
     let mut agent = core.call_agent(node, &AgentRpc::Update(rpc)).await.map_err(|error| chain(&error))?;
     if let Some(client) = upload {
-        match Stream::pass_on(&mut client.receiver, &mut agent.sender, &mut false).await {
+        match Stream::relay_frames(&mut client.receiver, &mut agent.sender, &mut false).await {
             // A node that rejects the release stops reading. Its response has the cause.
             Ok(()) | Err(RelayError::To(_)) => {}
             Err(error @ RelayError::From(_)) => return Err(chain(&error)),

@@ -25,7 +25,7 @@ use crate::refusal::{conflict, not_found};
 use crate::volume::{mover, plan};
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::See, Object::from(caller.project.as_ref()))?;
+    core.authorize(caller, Verb::See, Object::from(caller.project.as_ref()))?;
     let state = core.read().await?;
     // An empty list would claim that there is no data.
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
@@ -35,12 +35,12 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 }
 
 pub async fn remove(core: &Core, caller: &Caller, deletion: Deletion) -> ApiResult {
-    core.authorise(caller, Verb::Remove, Object::Project(&deletion.volume.project))?;
+    core.authorize(caller, Verb::Remove, Object::Project(&deletion.volume.project))?;
     Ok(core.propose(caller, Command::Volume(VolumeUpdate::Delete(deletion))).await?.response())
 }
 
 pub async fn rename(core: &Core, caller: &Caller, volume: VolumeName, to: Label) -> ApiResult {
-    core.authorise(caller, Verb::Deploy, Object::Project(&volume.project))?;
+    core.authorize(caller, Verb::Deploy, Object::Project(&volume.project))?;
 
     // These operations record their results under the names with which they started.
     let Ok(_backups) = core.backups.try_lock() else {
@@ -54,7 +54,7 @@ pub async fn rename(core: &Core, caller: &Caller, volume: VolumeName, to: Label)
 
 /// Deletes the copies that the scope covers now, for a client that has not listed them.
 pub async fn remove_scope(core: &Core, caller: &Caller, volume: &VolumeName, scope: DeletionScope<'_>) -> ApiResult {
-    core.authorise(caller, Verb::Remove, Object::Project(&volume.project))?;
+    core.authorize(caller, Verb::Remove, Object::Project(&volume.project))?;
     version::require(core, VOLUME_COMMANDS).await?;
 
     let volumes = volume_list::list(&*core.read().await?);
@@ -69,12 +69,12 @@ pub async fn remove_scope(core: &Core, caller: &Caller, volume: &VolumeName, sco
 
 /// The name of the node that the planner would move the volume to.
 pub async fn move_target(core: &Core, caller: &Caller, volume: &VolumeName) -> Result<String, Refused> {
-    core.authorise(caller, Verb::Operate, Object::Project(&volume.project))?;
+    core.authorize(caller, Verb::Operate, Object::Project(&volume.project))?;
     Ok(plan(core, volume, None).await?.to)
 }
 
 pub async fn plan_move(core: &Core, caller: &Caller, volume: &VolumeName, to: Option<&str>) -> ApiResult {
-    core.authorise(caller, Verb::Operate, Object::Project(&volume.project))?;
+    core.authorize(caller, Verb::Operate, Object::Project(&volume.project))?;
     Ok(Response::MovePlan(Box::new(plan(core, volume, to).await?)))
 }
 
@@ -84,7 +84,7 @@ pub fn start_move(
     volume: VolumeName,
     to: String,
 ) -> Result<Items<MoveStep>, Refused> {
-    core.authorise(caller, Verb::Operate, Object::Project(&volume.project))?;
+    core.authorize(caller, Verb::Operate, Object::Project(&volume.project))?;
 
     let (steps, items) = mpsc::channel(STREAM_QUEUE);
     let core = core.clone();

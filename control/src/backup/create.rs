@@ -128,7 +128,7 @@ fn matches_name(volume: &VolumeName, name: &str) -> bool {
 
 /// Why a volume must not be backed up: the result would become its newest backup without having its data.
 fn skip_reason(state: &State, service: &ServiceName, volume: &VolumeName, scope: BackupScope<'_>) -> Option<String> {
-    if let Some(reason) = state.backup_hindrance(volume) {
+    if let Some(reason) = state.backup_skip_reason(volume) {
         return Some(format!("{reason}; its earlier backups are kept: `orca backup restore {service}`"));
     }
 
@@ -143,8 +143,8 @@ fn skip_reason(state: &State, service: &ServiceName, volume: &VolumeName, scope:
 }
 
 async fn record_failure(core: &Core, volume: VolumeName, reason: String, progress: &ProgressSender) {
-    record_update(core, BackupUpdate::Failed { volume: volume.clone(), why: reason.clone() }).await;
-    report_step(progress, BackupStep::Failed { volume: Some(volume), why: reason }).await;
+    record_update(core, BackupUpdate::Failed { volume: volume.clone(), reason: reason.clone() }).await;
+    report_step(progress, BackupStep::Failed { volume: Some(volume), reason }).await;
 }
 
 /// Returns whether a snapshot was stored.
@@ -158,17 +158,17 @@ async fn back_up(core: &Core, state: &State, access: &Access, batch: Batch, prog
         Ok(task) => {
             let mut call = call_node(core, batch.node, access, task).await;
             while let Some(step) = call.next().await {
-                if let BackupStep::Made(snapshot) = &step {
+                if let BackupStep::Created(snapshot) = &step {
                     remaining.remove(&snapshot.volume);
                     has_stored = true;
-                    record_update(core, BackupUpdate::Made(storable_snapshot(core, snapshot))).await;
+                    record_update(core, BackupUpdate::Created(storable_snapshot(core, snapshot))).await;
                     if let Some(warning) = snapshot.warning().filter(|_| state.has_volume_records()) {
                         let text = format!("backup {} of {} is {warning}", snapshot.short_id(), snapshot.volume);
                         announce(core, EventKind::BackupWarning, Some(&batch.service), &text).await;
                     }
-                } else if let BackupStep::Failed { volume: Some(volume), why: reason } = &step {
+                } else if let BackupStep::Failed { volume: Some(volume), reason } = &step {
                     remaining.remove(volume);
-                    record_update(core, BackupUpdate::Failed { volume: volume.clone(), why: reason.clone() }).await;
+                    record_update(core, BackupUpdate::Failed { volume: volume.clone(), reason: reason.clone() }).await;
                 }
                 report_step(progress, step).await;
             }
@@ -191,7 +191,7 @@ async fn apply_retention(
     nodes: BTreeSet<NodeId>,
     progress: &ProgressSender,
 ) {
-    if settings.keep.is_all() {
+    if settings.keep.keeps_everything() {
         return;
     }
 

@@ -42,7 +42,7 @@ pub async fn drill(core: &Core, only: Option<&ServiceName>, progress: &ProgressS
                 match step {
                     // The first failure counts if several services check a volume.
                     BackupStep::Drilled { volume, .. }
-                        if results.get(&volume).is_some_and(|drill| drill.why.is_some()) => {}
+                        if results.get(&volume).is_some_and(|drill| drill.reason.is_some()) => {}
                     BackupStep::Drilled { volume, drill } => _ = results.insert(volume, drill),
                     step => report_step(progress, step).await,
                 }
@@ -56,9 +56,9 @@ pub async fn drill(core: &Core, only: Option<&ServiceName>, progress: &ProgressS
                 false => NO_RESULT.to_owned(),
             };
             let untested =
-                Drill { at: now(), snapshot: None, took_ms: 0, why: failure.clone().or(Some(missing_result)) };
+                Drill { at: now(), snapshot: None, took_ms: 0, reason: failure.clone().or(Some(missing_result)) };
             let mut drill = results.remove(&volume).unwrap_or(untested);
-            drill.why = drill.why.or_else(|| failure.clone());
+            drill.reason = drill.reason.or_else(|| failure.clone());
             record_update(core, BackupUpdate::Drilled { volume: volume.clone(), drill: drill.clone() }).await;
             report_step(progress, BackupStep::Drilled { volume, drill }).await;
         }

@@ -89,7 +89,7 @@ pub async fn restore(
     let access = access(core, &state)?;
     let mut plan = planning::plan(&state, service, node).map_err(to_refused)?;
     plan.stops(&state).map_err(to_refused)?;
-    core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
 
     let (task, warnings) = select_snapshots(core, caller, &state, &access, &mut plan, id).await?;
     for warning in warnings {
@@ -230,7 +230,7 @@ async fn stage_data(
     let mut call = call_node(core, plan.node, access, task).await;
     while let Some(step) = call.next().await {
         match step {
-            BackupStep::Failed { volume: Some(volume), why: reason } => failure = Some(format!("{volume}: {reason}")),
+            BackupStep::Failed { volume: Some(volume), reason } => failure = Some(format!("{volume}: {reason}")),
             BackupStep::Spare { volume, location } => _ = staged.spares.insert(volume, location),
             BackupStep::Staged(snapshot) => {
                 staged.snapshots.push(snapshot.clone());
@@ -359,7 +359,7 @@ async fn wait_until_ready(core: &Core, name: &ServiceName) -> Result<(), Refused
         let overview = core.overview().await?;
         let Some(deployed) = overview.state.services.get(name) else { return Ok(()) };
         let status = status::service(overview.view(steady()), name, deployed, &[]);
-        if status.ready >= status.wanted || status.job || deployed.stopped {
+        if status.ready >= status.desired_replicas || status.job || deployed.stopped {
             return Ok(());
         }
 

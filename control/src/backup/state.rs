@@ -64,8 +64,8 @@ pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> 
     }
 
     if let Some((_, backup)) = created.first() {
-        record_update(core, BackupUpdate::StateMade(backup.clone())).await;
-        report_step(progress, BackupStep::StateMade(backup.clone())).await;
+        record_update(core, BackupUpdate::StateCreated(backup.clone())).await;
+        report_step(progress, BackupStep::StateCreated(backup.clone())).await;
     }
 
     // A bucket holds only one copy. With directories, a server that has no copy is worth reporting.
@@ -83,8 +83,8 @@ pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> 
 
 pub async fn record_failure(core: &Core, reason: String, progress: &ProgressSender) {
     warn!(why = reason, "the cluster's state was not backed up");
-    record_update(core, BackupUpdate::StateFailed { why: reason.clone() }).await;
-    report_step(progress, BackupStep::StateFailed { why: reason }).await;
+    record_update(core, BackupUpdate::StateFailed { reason: reason.clone() }).await;
+    report_step(progress, BackupStep::StateFailed { reason }).await;
 }
 
 async fn connected_servers(core: &Core, state: &State) -> Vec<NodeId> {
@@ -126,7 +126,7 @@ async fn write_state(
 
     let mut backup = None;
     while let Some(step) = call.next().await {
-        if let BackupStep::StateMade(created) = step {
+        if let BackupStep::StateCreated(created) = step {
             backup = Some(created);
         }
     }
@@ -160,7 +160,7 @@ impl BackupCall {
                     return Err(format!("it is larger than the {size} bytes that were backed up"));
                 }
                 Ok(Some(Item::Bytes(bytes))) => file.extend_from_slice(&bytes),
-                Ok(Some(Item::Message(BackupStep::Failed { why: reason, .. }))) => return Err(reason),
+                Ok(Some(Item::Message(BackupStep::Failed { reason, .. }))) => return Err(reason),
                 Ok(Some(Item::Message(_))) => {}
                 Ok(None) => break,
                 Err(error) => return Err(format!("lost the connection to {}: {}", self.node, chain(&error))),
@@ -210,12 +210,12 @@ pub async fn drill(core: &Core, access: &Access, progress: &ProgressSender) -> R
         }
     }
     if tested_ids.is_empty() {
-        failure = Some(listing.unread.into_iter().next().unwrap_or_else(|| "no backup exists".to_owned()));
+        failure = Some(listing.read_errors.into_iter().next().unwrap_or_else(|| "no backup exists".to_owned()));
     }
 
     let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     let snapshot = snapshot.filter(|_| failure.is_none()).map(|(at, id)| (id, at));
-    let drill = Drill { at, snapshot, took_ms, why: failure };
+    let drill = Drill { at, snapshot, took_ms, reason: failure };
     record_update(core, BackupUpdate::StateDrilled(drill.clone())).await;
     report_step(progress, BackupStep::StateDrilled(drill)).await;
     Ok(())
@@ -229,7 +229,7 @@ pub async fn fetch(core: &Core, id: Option<&str>) -> Result<(Vec<u8>, Timestamp)
 
     let hint = Some("`orca backup list --all` shows all backups");
     let chosen = choose(listing.states, id, &cluster_name(&state), |(_, backup)| backup);
-    let (node, backup) = chosen.ok_or_else(|| match (id, listing.unread.first()) {
+    let (node, backup) = chosen.ok_or_else(|| match (id, listing.read_errors.first()) {
         (_, Some(reason)) => failed(format!("the repository cannot be read: {reason}")),
         (Some(id), None) => not_found(format!("there is no backup {id} of a cluster's state"), hint),
         (None, None) => not_found("there is no backup of a cluster's state".to_owned(), hint),
@@ -274,7 +274,7 @@ pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>)
 
     let newest = candidates.iter().map(|(at, _)| *at).max();
     candidates.retain(|(at, _)| Some(*at) == newest);
-    candidates.sort_by_key(|(_, node)| state.kept_on(*node).count());
+    candidates.sort_by_key(|(_, node)| state.services_pinned_to(*node).count());
     for (_, node) in candidates {
         let target = RestoreTarget { node: state.node_name(node), force: false };
         match volume::restore_node(core, service, Some(target)).await {

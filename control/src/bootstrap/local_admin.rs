@@ -7,13 +7,18 @@ use std::error::Error;
 
 use orca_model::state::{Role, State};
 use orca_model::time::Timestamp;
-use orca_wire::identity::{Authority, Identity, KeyRequest, Peer};
+use orca_wire::identity::{CertificateAuthority, Identity, KeyRequest, Peer};
 
 use crate::bootstrap::{FIRST_USER, FIRST_USER_LIFE, RESTORER};
 use crate::config::Layout;
 
 /// Writes the admin identity, unless there is one whose token exists.
-pub fn ensure(authority: &Authority, state: &State, layout: &Layout, now: Timestamp) -> Result<(), Box<dyn Error>> {
+pub fn ensure(
+    authority: &CertificateAuthority,
+    state: &State,
+    layout: &Layout,
+    now: Timestamp,
+) -> Result<(), Box<dyn Error>> {
     if Identity::load(&layout.admin(), None, now).is_ok_and(|identity| has_token(state, &identity)) {
         return Ok(());
     }

@@ -35,13 +35,13 @@ pub enum RestoreError {
     #[error(transparent)]
     Vault(#[from] VaultError),
     #[error("cannot open the CA in the snapshot")]
-    Authority(#[source] Box<CaError>),
+    CertificateAuthority(#[source] Box<CaError>),
     #[error("cannot create the administrator credentials")]
     Access(#[from] BootstrapError),
     #[error("cannot create the identity of this server")]
     Identity(#[from] IdentityError),
     #[error("cannot issue the certificate of this server")]
-    Certificate(#[from] orca_wire::identity::AuthorityError),
+    Certificate(#[from] orca_wire::identity::CertificateAuthorityError),
     #[error("cannot generate the sealing key of this server")]
     Sealing(#[from] SealError),
     #[error(transparent)]
@@ -91,7 +91,8 @@ pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result
     let record = store.state.cluster.clone().ok_or(RestoreError::NoCluster)?;
     let cluster: ClusterId = record.id.parse().map_err(|_| RestoreError::NoCluster)?;
     let vault = Vault::open(cluster, &UnsealKey::of(&config.unseal)?, &record.root)?;
-    let authority = open_authority(&store.state, &vault).map_err(|error| RestoreError::Authority(Box::new(error)))?;
+    let authority =
+        open_authority(&store.state, &vault).map_err(|error| RestoreError::CertificateAuthority(Box::new(error)))?;
 
     if !is_complete {
         create_staging_dir(&staging)?;

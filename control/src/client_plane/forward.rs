@@ -13,7 +13,7 @@ use orca_model::version::ClusterVersion;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Refused, Request, Response};
-use orca_wire::message::peer::{Forward, Forwarded, Go};
+use orca_wire::message::peer::{Execute, Forward, Forwarded};
 use orca_wire::stream::{RelayError, StreamError};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
@@ -61,7 +61,7 @@ pub async fn route_request(
                 return Box::pin(execute_with_token(core, token, source, client_version, request, stream)).await;
             }
             Ok(LeaderLocation::At(leader)) => leader,
-            Err(refused) => return stream.answer(&Response::Refused(refused)).await,
+            Err(refused) => return stream.respond(&Response::Refused(refused)).await,
         };
 
         let forward = Forward { token: token.clone(), source, request: request.clone(), client_version };
@@ -82,7 +82,7 @@ pub async fn route_request(
             ForwardOutcome::Refused(reason) => leader_unreachable(&leader, &reason),
             ForwardOutcome::Lost(reason) => leader_lost(&leader, &reason),
         };
-        return stream.answer(&Response::Refused(refused)).await;
+        return stream.respond(&Response::Refused(refused)).await;
     }
 }
 
@@ -93,21 +93,21 @@ async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &
         Err(error) => return ForwardOutcome::Refused(error.to_string()),
     }
 
-    let is_long_lived = forward.request.is_lasting();
+    let is_long_lived = forward.request.is_streaming();
     let mut stream = match submit(core, leader, forward).await {
         Ok(stream) => stream,
         Err(reason) => return ForwardOutcome::Refused(reason),
     };
     if is_long_lived {
         // The client may pause reading, for example in a pager.
-        stream.may_rest();
-        client.may_rest();
+        stream.allow_long_pauses();
+        client.allow_long_pauses();
     }
 
     let client_closed = client.closed();
     let mut has_responded = false;
     let relay_response = async {
-        match Stream::pass_on(&mut stream.receiver, &mut client.sender, &mut has_responded).await {
+        match Stream::relay_frames(&mut stream.receiver, &mut client.sender, &mut has_responded).await {
             Ok(()) => ForwardOutcome::Completed,
             Err(RelayError::From(error)) => ForwardOutcome::Lost(chain(&error)),
             Err(RelayError::To(error)) => ForwardOutcome::Aborted(error),
@@ -116,7 +116,7 @@ async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &
 
     let relay_input = async {
         let mut has_sent = false;
-        if let Err(error) = Stream::pass_on(&mut client.receiver, &mut stream.sender, &mut has_sent).await {
+        if let Err(error) = Stream::relay_frames(&mut client.receiver, &mut stream.sender, &mut has_sent).await {
             // The other direction determines the outcome.
             debug!(error = chain(&error), "a client request was interrupted");
         }
@@ -159,10 +159,10 @@ async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &
 pub async fn serve_forwarded(core: &Arc<Core>, forward: Forward, mut stream: Stream) -> Result<(), StreamError> {
     let Forward { token, source, request, client_version } = forward;
     if !matches!(core.leader().await, Ok(LeaderLocation::Here)) {
-        return stream.answer(&Forwarded::NotLeader).await;
+        return stream.respond(&Forwarded::NotLeader).await;
     }
 
-    stream.send(&Forwarded::Taken).await?;
-    let Go = stream.next_within(CONFIRM_TIMEOUT).await?;
+    stream.send(&Forwarded::Accepted).await?;
+    let Execute = stream.next_within(CONFIRM_TIMEOUT).await?;
     Box::pin(execute_with_token(core, &token, source, client_version, request, stream)).await
 }

@@ -10,7 +10,7 @@ use crate::core::{ApiResult, Items};
 /// Sends the only response and waits for its delivery, because closing the connection earlier would discard it.
 pub(super) async fn reply(stream: Stream, result: ApiResult) -> Result<(), StreamError> {
     let received = stream.closed();
-    stream.answer(&result.unwrap_or_else(Response::Refused)).await?;
+    stream.respond(&result.unwrap_or_else(Response::Refused)).await?;
     received.await;
     Ok(())
 }
@@ -30,10 +30,10 @@ pub(super) async fn send_mapped_items<T: Serialize>(
     convert: impl Fn(T) -> T,
 ) -> Result<(), StreamError> {
     // The client may pause reading, for example in a pager.
-    stream.may_rest();
+    stream.allow_long_pauses();
     let mut items = match opened {
         Ok(items) => items,
-        Err(refused) => return stream.answer(&Response::Refused(refused)).await,
+        Err(refused) => return stream.respond(&Response::Refused(refused)).await,
     };
 
     let closed = stream.closed();
@@ -43,7 +43,7 @@ pub(super) async fn send_mapped_items<T: Serialize>(
             () = &mut closed => return Ok(()),
             item = items.recv() => match item {
                 Some(Ok(item)) => stream.send(&convert(item)).await?,
-                Some(Err(refused)) => return stream.answer(&Response::Refused(refused)).await,
+                Some(Err(refused)) => return stream.respond(&Response::Refused(refused)).await,
                 None => return stream.finish().await,
             },
         }
@@ -69,7 +69,7 @@ mod tests {
         let mut client_stream = client.open(&()).await.unwrap();
         let mut stream = server.accept().await.unwrap();
         stream.next_within::<()>(SOON).await.unwrap();
-        stream.sender.set_stall(Duration::from_millis(1));
+        stream.sender.set_stall_timeout(Duration::from_millis(1));
 
         let (sender, lines) = mpsc::channel(LINES + 1);
         for _ in 0..LINES {

@@ -6,7 +6,7 @@ use orca_model::version::ClusterVersion;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Reason, Refused, Request, Response};
-use orca_wire::message::peer::{Forward, Forwarded, Go, PeerRequest};
+use orca_wire::message::peer::{Execute, Forward, Forwarded, PeerRequest};
 use orca_wire::stream::StreamError;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -89,11 +89,11 @@ pub async fn submit(core: &Core, leader: &Member, forward: Forward) -> Result<St
         () = core.raft.wait_for_leader_change(leader.id) => return Err("the leader changed".to_owned()),
     };
     match acceptance.map_err(|error| chain(&error))? {
-        Some(Forwarded::Taken) => {}
+        Some(Forwarded::Accepted) => {}
         Some(Forwarded::NotLeader) => return Err("it is no longer the leader".to_owned()),
         None => return Err("it did not respond".to_owned()),
     }
 
-    stream.send(&Go).await.map_err(|error| chain(&error))?;
+    stream.send(&Execute).await.map_err(|error| chain(&error))?;
     Ok(stream)
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use orca_cluster::inventory::Inventory;
 use orca_model::diagnosis::Code;
-use orca_model::diagnosis::answer::{Answer, Cause, Confidence, Evidence, Kind};
+use orca_model::diagnosis::ask::{AskResult, Cause, Confidence, Evidence, Kind};
 use orca_model::id::NodeId;
 use orca_model::state::NodeRole;
 use orca_model::status::{NodeCondition, NodeStatus, ServiceState, ServiceStatus};
@@ -63,14 +63,14 @@ pub fn overview(core: &Core) -> Overview {
 /// The nodes whose agents have a session with this server and still send heartbeats.
 fn connected(core: &Core) -> BTreeSet<NodeId> {
     let inventory = overview(core).inventory;
-    core.sessions.connected().into_iter().filter(|node| !inventory.is_silent(*node, steady())).collect()
+    core.sessions.connected().into_iter().filter(|node| !inventory.is_unreachable(*node, steady())).collect()
 }
 
 /// A node without a session may be running on the other side of a partition.
 pub fn mask_nodes(core: &Core, nodes: &mut [NodeStatus]) {
     let connected = connected(core);
     for node in nodes {
-        node.leads = false;
+        node.is_leader = false;
         node.condition = if connected.contains(&node.id) { NodeCondition::Alive } else { NodeCondition::Unknown };
     }
 }
@@ -85,14 +85,14 @@ pub fn mask_service(service: &mut ServiceStatus) {
 }
 
 /// The result of every diagnosis: the missing quorum is the only problem that this server can establish.
-pub fn diagnosis(core: &Core) -> Answer {
+pub fn diagnosis(core: &Core) -> AskResult {
     let state = core.raft.state();
     let connected = connected(core);
     let server_name = own_name(core);
 
     let text = format!("{server_name} cannot reach a quorum of servers, so the health of the services is unknown");
     let mut diagnosis =
-        Answer { at: now(), summary: text.clone(), services: Vec::new(), causes: Vec::new(), evidence: Vec::new() };
+        AskResult { at: now(), summary: text.clone(), services: Vec::new(), causes: Vec::new(), evidence: Vec::new() };
 
     let absent = state.nodes.iter().filter(|(id, node)| node.role == NodeRole::Server && !connected.contains(*id));
     let mut evidence = Vec::new();

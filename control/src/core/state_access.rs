@@ -41,7 +41,7 @@ impl Core {
     }
 
     /// Checks the caller's permission. A denial is also recorded in [`Core::refusals`].
-    pub fn authorise(&self, caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Refused> {
+    pub fn authorize(&self, caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Refused> {
         let state = self.raft.state();
         // A preview requires the same permissions as its original project, because it has that project's secrets.
         let object = match object {
@@ -51,16 +51,16 @@ impl Core {
         self.authorise_name(caller, verb, object)
     }
 
-    /// As [`authorise`](Core::authorise), without the rights of a preview's original: for credentials, which outlive a
+    /// As [`authorize`](Core::authorize), without the rights of a preview's original: for credentials, which outlive a
     /// preview and then apply to the next project of its name.
     pub fn authorise_name(&self, caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Refused> {
-        auth::authorise(caller, verb, object).map_err(|denied| {
+        auth::authorize(caller, verb, object).map_err(|denied| {
             self.refusals.denied(caller, &denied, now());
             Refused {
                 reason: Reason::Unauthorised,
                 message: denied.to_string(),
                 hint: Some("`orca token create` creates a token with another role or project".to_owned()),
-                unfit: Vec::new(),
+                conflicts: Vec::new(),
             }
         })
     }
@@ -122,7 +122,7 @@ impl Core {
             return Ok(Err(refusal));
         }
 
-        let command = Limits::IN_ENTRIES.hold(command);
+        let command = Limits::IN_ENTRIES.wrap_command(command);
         let entry = Entry { at: steady(), actor: caller.actor(), source, command };
         let proposed = tokio::select! {
             proposed = self.raft.propose(entry) => proposed,
@@ -147,8 +147,8 @@ impl Core {
     /// Refuses a command that would exceed one of the cluster's limits.
     pub fn check_limits(&self, state: &State, command: &Command) -> Result<(), Refusal> {
         let mut sizes = self.service_sizes.lock().unwrap_or_else(PoisonError::into_inner);
-        match exceeded_limit(&Limits::OURS, state, command, &mut sizes) {
-            Some(refusal @ Refusal::TooMuch(_)) => Err(refusal),
+        match exceeded_limit(&Limits::CURRENT, state, command, &mut sizes) {
+            Some(refusal @ Refusal::LimitExceeded(_)) => Err(refusal),
             Some(_) | None => Ok(()),
         }
     }

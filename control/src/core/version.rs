@@ -45,7 +45,7 @@ pub async fn older_leader(
 /// Refuses a machine that tries to join with a binary that is too old. The server that the machine is connected to
 /// checks this, because only that server has seen its handshake.
 pub fn admit(core: &Core, connection: &Connection, request: &Request) -> Result<(), Refused> {
-    let supported = connection.agreed().cluster_version();
+    let supported = connection.negotiated().cluster_version();
     let current = core.raft.state().version;
     match matches!(request, Request::Join(_)) && supported < current {
         true => Err(conflict(too_old(supported, current), "install the current orca on this machine and join again")),

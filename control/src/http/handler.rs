@@ -138,7 +138,7 @@ pub async fn show_metrics(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
 ) -> Result<Response, Problem> {
-    core.authorise(&caller, Verb::See, Subject::Cluster)?;
+    core.authorize(&caller, Verb::See, Subject::Cluster)?;
     let overview = core.overview.borrow().clone();
     let page = metrics::render(&core, &overview).await;
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], page).into_response())
@@ -389,7 +389,7 @@ pub async fn put_preview(
     let params = PreviewParams { from, name, lifetime, images, schedules };
     let secrets = secrets.into_iter().map(|(name, value)| Ok(SetSecret { name: secret_name(None, &name)?, value }));
     let secrets = secrets.collect::<Result<_, Problem>>()?;
-    json_response(preview::put(&core, &caller, PreviewRequest { wish: params, secrets, inherit, with_data }).await)
+    json_response(preview::put(&core, &caller, PreviewRequest { params, secrets, inherit, with_data }).await)
 }
 
 pub async fn remove_preview(

@@ -145,7 +145,7 @@ fn write_traffic(page: &mut MetricsWriter, overview: &Overview) {
 
     page.header("orca_bad_responses_total", "counter", "Responses that were not forwarded completely, by reason.");
     for (labels, totals) in &services {
-        for (reason, count) in &totals.faults {
+        for (reason, count) in &totals.defects {
             let mut labels = labels.clone();
             labels.push(("reason", variant_name(reason)));
             page.sample("orca_bad_responses_total", &labels, count);
@@ -242,7 +242,7 @@ fn write_exposed_ports(page: &mut MetricsWriter, overview: &Overview) {
     page.header(metric, "counter", "Packets to exposed ports that were dropped or delayed, by reason.");
     for (labels, traffic) in &ports {
         for (reason, count) in &traffic.drops {
-            page.sample(metric, &with_label(labels, "reason", reason.word()), count);
+            page.sample(metric, &with_label(labels, "reason", reason.as_str()), count);
         }
     }
 }
@@ -268,7 +268,9 @@ fn write_replicas(page: &mut MetricsWriter, overview: &Overview) {
         (
             "orca_replicas_wanted",
             "Desired number of replicas.",
-            Box::new(|name| overview.state.services.get(name).map_or(0, |deployed| u64::from(deployed.wanted()))),
+            Box::new(|name| {
+                overview.state.services.get(name).map_or(0, |deployed| u64::from(deployed.desired_replicas()))
+            }),
         ),
         (
             "orca_replicas_ready",
@@ -295,7 +297,7 @@ fn write_nodes(page: &mut MetricsWriter, overview: &Overview) {
     let Overview { state, inventory, at, .. } = overview;
     page.header("orca_node_alive", "gauge", "1 if the node is reachable, else 0.");
     for (id, node) in &state.nodes {
-        let is_alive = !node.dead && !inventory.is_silent(*id, *at);
+        let is_alive = !node.dead && !inventory.is_unreachable(*id, *at);
         page.sample("orca_node_alive", &[("node", node.name.clone())], u64::from(is_alive));
     }
 
@@ -341,7 +343,7 @@ fn write_backups(page: &mut MetricsWriter, overview: &Overview) {
         "1 if the last backup of a volume failed or cannot be restored, else 0.",
     );
     for (name, record) in &volumes {
-        page.sample("orca_backup_failing", &labels(name), u64::from(record.trouble().is_some()));
+        page.sample("orca_backup_failing", &labels(name), u64::from(record.current_error().is_some()));
     }
 }
 
@@ -395,9 +397,9 @@ fn write_log_export(page: &mut MetricsWriter, overview: &Overview) {
         ("orca_log_lines_lost_total", "counter", "Log lines that were never delivered to a collector.", |status| {
             status.lost
         }),
-        ("orca_log_lines_held", "gauge", "Log lines queued for a collector.", |status| status.held),
+        ("orca_log_lines_held", "gauge", "Log lines queued for a collector.", |status| status.queued),
         ("orca_collector_failing", "gauge", "1 if the last request to a collector failed, else 0.", |status| {
-            u64::from(status.fault.is_some())
+            u64::from(status.error_message.is_some())
         }),
     ];
 

@@ -68,7 +68,7 @@ impl Problem {
 
     /// An error after which the connection is closed.
     fn closing(status: StatusCode, reason: Reason, message: String, hint: &str) -> Problem {
-        let refused = Refused { reason, message, hint: Some(hint.to_owned()), unfit: Vec::new() };
+        let refused = Refused { reason, message, hint: Some(hint.to_owned()), conflicts: Vec::new() };
         Problem { closes_connection: true, ..Problem::new(status, refused) }
     }
 
@@ -128,7 +128,7 @@ impl Problem {
 
     /// If the refusal has conflicts with the cluster state, adds their locations in the file.
     pub fn with_conflict_locations(self, file: &SourceFile, project: &Project) -> Problem {
-        Problem { errors: toml::locate_conflicts(file, &faults(project, &self.refused.unfit)), ..self }
+        Problem { errors: toml::locate_conflicts(file, &faults(project, &self.refused.conflicts)), ..self }
     }
 }
 
@@ -277,7 +277,7 @@ fn reject_unauthenticated(
 ) -> Problem {
     if core.refusals.is_shut_out(source.ip(), now) {
         let message = auth::SHUT_OUT.to_owned();
-        let refused = Refused { reason: Reason::Unauthorised, message, hint: None, unfit: Vec::new() };
+        let refused = Refused { reason: Reason::Unauthorised, message, hint: None, conflicts: Vec::new() };
         return Problem { retry_secs: Some(auth::WINDOW_SECS), ..Problem::new(StatusCode::TOO_MANY_REQUESTS, refused) };
     }
     // A request without a token does not count as a failed attempt.

@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use orca_model::secret::TokenId;
 use orca_model::webhook::delivery;
-use orca_model::webhook::delivery::{BODY_BYTES_MAX, BODY_BYTES_USUAL, NotAPush, Notification};
+use orca_model::webhook::delivery::{BODY_BYTES_MAX, NotAPush, Notification, SMALL_BODY_BYTES_MAX};
 use orca_model::webhook::pull_request::payload::{self, PayloadError};
 use orca_wire::message::client::{Reason, Refused};
 use serde_json::json;
@@ -26,7 +26,7 @@ use crate::clock::now;
 use crate::core::Core;
 use crate::webhook;
 
-/// Permits for buffering bodies longer than [`BODY_BYTES_USUAL`], 100 MiB in total. Further deliveries wait, because a
+/// Permits for buffering bodies longer than [`SMALL_BODY_BYTES_MAX`], 100 MiB in total. Further deliveries wait, because a
 /// Git host does not resend them.
 static LARGE_BODY_PERMITS: Semaphore = Semaphore::const_new(4);
 
@@ -60,8 +60,8 @@ pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Resul
 
     // A request for an unknown webhook has a small body limit, and gets the same error as the others.
     let id = name.parse::<TokenId>().ok().filter(|id| core.raft.state().webhooks.hooks.contains_key(id));
-    let bytes_max = if id.is_some() { BODY_BYTES_MAX } else { BODY_BYTES_USUAL };
-    let large_lengths = BODY_BYTES_USUAL + 1..=bytes_max;
+    let bytes_max = if id.is_some() { BODY_BYTES_MAX } else { SMALL_BODY_BYTES_MAX };
+    let large_lengths = SMALL_BODY_BYTES_MAX + 1..=bytes_max;
     let is_large =
         !large_lengths.is_empty() && body.size_hint().exact().is_none_or(|length| large_lengths.contains(&length));
     let permit =
@@ -93,7 +93,10 @@ fn reject_unsigned(core: &Core, source: SocketAddr) -> Problem {
     let hint = "configure the Git host with the secret from `orca webhooks add`; for Docker Hub, append \
                 `?token=SECRET` to the URL";
     let hint = Some(hint.to_owned());
-    Problem::new(StatusCode::UNAUTHORIZED, Refused { reason: Reason::Unauthorised, message, hint, unfit: Vec::new() })
+    Problem::new(
+        StatusCode::UNAUTHORIZED,
+        Refused { reason: Reason::Unauthorised, message, hint, conflicts: Vec::new() },
+    )
 }
 
 fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {

@@ -543,10 +543,10 @@ mod tests {
     fn the_ca_key_is_sealed_like_a_secret() {
         let (vault, _) = Vault::create(CLUSTER, &unseal(1));
         let key = vault.new_data_key(Scope::Cluster, 1, NOW);
-        let authority = orca_wire::identity::Authority::create(CLUSTER, NOW);
+        let authority = orca_wire::identity::CertificateAuthority::create(CLUSTER, NOW);
         let sealed = vault.seal(&key, &SealContext::authority(1), &authority.key().into()).unwrap();
         let opened = vault.open_value(&key, &SealContext::authority(1), &sealed).unwrap();
-        let again = orca_wire::identity::Authority::open(authority.certificate(), opened.expose()).unwrap();
+        let again = orca_wire::identity::CertificateAuthority::open(authority.certificate(), opened.expose()).unwrap();
         assert_eq!(again.fingerprint(), authority.fingerprint());
     }
 

@@ -81,7 +81,7 @@ pub async fn export(raft: &Raft, blobs: &Blobs) -> Result<Exported, String> {
         return Ok(Exported { file: snapshot, without_module: Vec::new() });
     }
 
-    let records = state.services.values().flat_map(|deployed| deployed.records_at_stake());
+    let records = state.services.values().flat_map(|deployed| deployed.target_and_fallback_records());
     let current_digests: BTreeSet<&str> = records.filter_map(|record| record.spec.source.module_digest()).collect();
     let mut payload = Vec::new();
     let mut included = BTreeSet::new();

@@ -46,7 +46,7 @@ impl Raft {
             name: member.name.clone(),
             votes: is_voter,
             lag: if is_local { 0 } else { metrics.last_index.unwrap_or(0).saturating_sub(matched.unwrap_or(0)) },
-            silent: since_response,
+            since_last_response: since_response,
             is_rejoining: self.inner.fence.is_reverted(id),
             state_mismatch: self.mismatches().get(&id).copied(),
         };

@@ -104,7 +104,7 @@ impl Peers {
     /// Sends a request to another server and returns the stream for the rest of the exchange.
     pub async fn open_request(&self, server: &Member, request: &PeerRequest) -> Result<Stream, CallError> {
         let purpose = match request {
-            PeerRequest::Forward(forward) if forward.request.is_lasting() => ConnectionPurpose::LongLived,
+            PeerRequest::Forward(forward) if forward.request.is_streaming() => ConnectionPurpose::LongLived,
             _ => ConnectionPurpose::Requests,
         };
 
@@ -115,7 +115,11 @@ impl Peers {
 
     /// The newest cluster version that both this server and the other one support.
     pub async fn cluster_version(&self, server: &Member) -> Result<ClusterVersion, CallError> {
-        Ok(self.connection(server.id, &server.address, ConnectionPurpose::Requests).await?.agreed().cluster_version())
+        Ok(self
+            .connection(server.id, &server.address, ConnectionPurpose::Requests)
+            .await?
+            .negotiated()
+            .cluster_version())
     }
 
     fn with_connections<T>(&self, action: impl FnOnce(&mut Connections) -> T) -> T {
@@ -151,7 +155,7 @@ impl PeerTransport for Peers {
 /// Receives bytes whose length was announced earlier.
 pub async fn receive(stream: &mut Stream, length: usize) -> Result<Bytes, StreamError> {
     if length > MESSAGE_BYTES_MAX {
-        return Err(StreamError::NotUnderstood);
+        return Err(StreamError::RejectedAsMalformed);
     }
     // The length is only a limit: memory is allocated as bytes arrive.
     let mut bytes = BytesMut::new();
@@ -166,14 +170,14 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use orca_model::id::{ClusterId, NodeId};
-    use orca_wire::identity::{Authority, KeyRequest};
+    use orca_wire::identity::{CertificateAuthority, KeyRequest};
 
     use super::*;
     use crate::clock::now;
 
     const TIMEOUT: Duration = Duration::from_secs(10);
 
-    fn listen(authority: &Authority, id: u64) -> (Endpoint, orca_wire::Listener) {
+    fn listen(authority: &CertificateAuthority, id: u64) -> (Endpoint, orca_wire::Listener) {
         let request = KeyRequest::generate();
         let issued = authority.issue_node(&request.request(), NodeId(id), Some(id), now()).unwrap();
         let identity = request.into_identity(&issued).unwrap();
@@ -182,7 +186,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_handshake_outlives_the_call_that_started_it() {
-        let authority = Authority::create(ClusterId(7), now());
+        let authority = CertificateAuthority::create(ClusterId(7), now());
         let (local, _listener) = listen(&authority, 1);
         let (remote, mut accepted) = listen(&authority, 2);
         let peers = Peers::new(local);

@@ -69,7 +69,7 @@ pub(super) async fn accept(
         }
     }
 
-    listener.turn_away("the control plane has stopped; try again");
+    listener.reject_pending("the control plane has stopped; try again");
     while let Some(result) = clients.join_next().await {
         log_panic(&result);
     }

@@ -55,7 +55,7 @@ pub async fn serve(raft: Raft, api: Option<http::Forwarded>, connection: Connect
                 }
                 (PeerRequest::Module { digest }, Some(api)) => send_module(&api.core.blobs, &digest, stream).await,
                 (PeerRequest::KeepModule { digest }, Some(api)) => {
-                    stream.answer(&replication::ensure_stored(&api.core, from, &digest).await).await
+                    stream.respond(&replication::ensure_stored(&api.core, from, &digest).await).await
                 }
             };
             if let Err(error) = result {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_wire::cause::chain;
-use orca_wire::identity::{Authority, Identity, KeyRequest};
+use orca_wire::identity::{CertificateAuthority, Identity, KeyRequest};
 use orca_wire::{Endpoint, Peer};
 use tracing::{info, warn};
 
@@ -58,7 +58,7 @@ pub(super) async fn renew_periodically(
 
 /// Issues, saves and activates a new key and certificate for the same node.
 pub(super) fn renew_identity(
-    authority: &Authority,
+    authority: &CertificateAuthority,
     identity: &Identity,
     layout: &Layout,
     endpoint: &Endpoint,

@@ -104,7 +104,7 @@ impl Control {
             Ok(opened) => opened,
             Err(error) => {
                 let reason = chain(&error);
-                listener.turn_away(&reason);
+                listener.reject_pending(&reason);
                 api_listener.say(reason);
                 // Close the store before returning the error.
                 raft.shutdown().await;

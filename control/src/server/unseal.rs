@@ -2,7 +2,7 @@
 
 use orca_model::state::{Cluster, State};
 use orca_wire::cause::chain;
-use orca_wire::identity::{Authority, Identity, SealingKey};
+use orca_wire::identity::{CertificateAuthority, Identity, SealingKey};
 use orca_wire::{Endpoint, Peer};
 use tracing::warn;
 
@@ -20,7 +20,7 @@ use crate::store::blob::{Blobs, referenced_modules};
 pub(super) struct Unsealed {
     pub vault: Vault,
     pub unseal: Origin,
-    pub authority: Authority,
+    pub authority: CertificateAuthority,
     pub identity: Identity,
     pub blobs: Blobs,
 }

@@ -8,7 +8,7 @@ use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::build::{BuildCleanup, BuildRpc, BuildsCleaned, NodeMessage};
-use orca_wire::message::image::{NodeCleanup, SILENCE_MAX};
+use orca_wire::message::image::{NodeCleanup, TRANSFER_IDLE_TIMEOUT};
 
 use super::Sessions;
 
@@ -30,7 +30,9 @@ impl Sessions {
     /// Removes a node's unused build cache and contexts, and adds the result to its report.
     pub async fn clean_builds(&self, node: NodeId, cleanup: BuildCleanup, report: &mut NodeCleanup) {
         let cleaned = match self.rpc(node, &report.node, &AgentRpc::Build(BuildRpc::Cleanup(cleanup))).await {
-            Ok(mut stream) => stream.next_within::<BuildsCleaned>(SILENCE_MAX).await.map_err(|error| chain(&error)),
+            Ok(mut stream) => {
+                stream.next_within::<BuildsCleaned>(TRANSFER_IDLE_TIMEOUT).await.map_err(|error| chain(&error))
+            }
             Err(error) => Err(chain(&error)),
         };
 

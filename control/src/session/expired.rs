@@ -31,7 +31,7 @@ impl AgentPlane {
                 match request {
                     AgentRequest::Renew { request } => {
                         let renewed = plane.renew_expired(node, connection.peer(), &request).await;
-                        if let Err(error) = stream.answer(&renewed).await {
+                        if let Err(error) = stream.respond(&renewed).await {
                             debug!(error = chain(&error), "renewal request aborted");
                         }
                     }

@@ -10,7 +10,7 @@ use orca_model::state::State;
 use orca_wire::Stream;
 use orca_wire::cause::chain;
 use orca_wire::message::agent::AgentRpc;
-use orca_wire::message::image::{ImageMessage, ImageRpc, Offer, SILENCE_MAX};
+use orca_wire::message::image::{ImageMessage, ImageRpc, Offer, TRANSFER_IDLE_TIMEOUT};
 use orca_wire::stream::{Item, StreamError};
 use tokio::time::timeout;
 
@@ -69,28 +69,28 @@ impl Sessions {
 pub async fn serve(sessions: &Sessions, state: &State, content: &str, mut stream: Stream) -> Result<(), StreamError> {
     if !state.needed_images().contains(content) {
         // This server may not have applied the revision yet, so the node retries.
-        return stream.answer(&ImageMessage::Failed { reason: "no revision uses the image".to_owned() }).await;
+        return stream.respond(&ImageMessage::Failed { reason: "no revision uses the image".to_owned() }).await;
     }
 
     let result = match sessions.holders(state, content, 1).await.map(|mut holders| holders.pop()) {
         Ok(Some(mut holder)) => relay(holder.offer, &mut holder.stream, &mut stream).await,
-        Ok(None) => return stream.answer(&ImageMessage::Missing).await,
+        Ok(None) => return stream.respond(&ImageMessage::Missing).await,
         Err(reason) => Err(reason),
     };
     match result {
         Ok(()) => stream.finish().await,
-        Err(reason) => stream.answer(&ImageMessage::Failed { reason }).await,
+        Err(reason) => stream.respond(&ImageMessage::Failed { reason }).await,
     }
 }
 
 /// Runs a transfer from the sender's offer until the receiver has loaded the image.
 pub async fn relay(offer: Offer, sender: &mut Stream, receiver: &mut Stream) -> Result<(), String> {
-    sender.may_rest();
-    receiver.may_rest();
+    sender.allow_long_pauses();
+    receiver.allow_long_pauses();
     receiver.send(&ImageMessage::Offer(offer)).await.map_err(interruption_message)?;
 
     loop {
-        match receiver.next_within(SILENCE_MAX).await.map_err(interruption_message)? {
+        match receiver.next_within(TRANSFER_IDLE_TIMEOUT).await.map_err(interruption_message)? {
             request @ ImageMessage::Request { .. } => sender.send(&request).await.map_err(interruption_message)?,
             ImageMessage::Loaded => return sender.send(&ImageMessage::Loaded).await.map_err(interruption_message),
             other => return Err(failure_reason(other)),
@@ -98,8 +98,8 @@ pub async fn relay(offer: Offer, sender: &mut Stream, receiver: &mut Stream) -> 
 
         let mut is_complete = false;
         while !is_complete {
-            let item = timeout(SILENCE_MAX, sender.next_item::<ImageMessage>()).await;
-            let item = item.unwrap_or(Err(StreamError::Deadline(SILENCE_MAX)));
+            let item = timeout(TRANSFER_IDLE_TIMEOUT, sender.next_item::<ImageMessage>()).await;
+            let item = item.unwrap_or(Err(StreamError::Deadline(TRANSFER_IDLE_TIMEOUT)));
             let forwarded = match item.and_then(|item| item.ok_or(StreamError::Ended)).map_err(interruption_message)? {
                 Item::Bytes(bytes) => receiver.send_bytes(&bytes).await,
                 Item::Message(message @ (ImageMessage::Archive { .. } | ImageMessage::End)) => {

@@ -36,8 +36,8 @@ pub enum BlobError {
     Full(u64),
     #[error("the module upload stopped after {got} of {size} bytes; send it again")]
     Short { got: u64, size: u64 },
-    #[error("the module has the digest {found}, not {wanted}; send it again")]
-    DigestMismatch { wanted: String, found: String },
+    #[error("the module has the digest {found}, not {desired_replicas}; send it again")]
+    DigestMismatch { desired_replicas: String, found: String },
     #[error("{} cannot be written", path.display())]
     Write {
         path: PathBuf,
@@ -244,7 +244,7 @@ impl Upload {
         }
         let found = hexadecimal(self.hash.clone().finish().as_ref());
         if found != self.digest {
-            return Err(BlobError::DigestMismatch { wanted: self.digest.clone(), found });
+            return Err(BlobError::DigestMismatch { desired_replicas: self.digest.clone(), found });
         }
 
         let published = async {

@@ -129,7 +129,7 @@ impl AcmeIssuer {
             self.maintain_state(&state, &order_hosts, wall_time).await;
 
             let due = certificate::due(&state, wall_time);
-            for host in reachability.handle_state(&state, &certificate::wanted(&state), steady()) {
+            for host in reachability.handle_state(&state, &certificate::desired_replicas(&state), steady()) {
                 self.propose_update(CertificateUpdate::Retry { host }).await;
             }
             for host in due {
@@ -137,7 +137,7 @@ impl AcmeIssuer {
                     ChallengeKind::Tls if reachability.prefers_http(&state, &host) => ChallengeKind::Http,
                     challenge_kind => challenge_kind,
                 };
-                self.propose_update(CertificateUpdate::Begin { host: host.clone() }).await;
+                self.propose_update(CertificateUpdate::StartOrder { host: host.clone() }).await;
                 let order = Box::pin(self.clone().run_order(host.clone(), challenge_kind));
                 order_hosts.insert(orders.spawn(order).id(), host);
             }
@@ -263,7 +263,7 @@ impl AcmeIssuer {
             }
             Err(OrderFailure { problem, mut detail, retry_at, .. }) => {
                 let state = self.raft.state();
-                if matches!(problem, Problem::Connection | Problem::WrongAnswer)
+                if matches!(problem, Problem::Connection | Problem::WrongResponse)
                     && state.nodes.values().any(|node| node.dead)
                 {
                     let resolved = check::resolve(&host).await;
@@ -353,7 +353,8 @@ impl AcmeIssuer {
 
             let authorization = challenge.key_authorization().as_str().to_owned();
             let published = Challenge { token: challenge.token.clone(), authorization };
-            self.propose_update(CertificateUpdate::Show { host: host.to_owned(), challenge: published }).await;
+            self.propose_update(CertificateUpdate::PublishChallenge { host: host.to_owned(), challenge: published })
+                .await;
             self.wait_until_served(host).await?;
             challenge.set_ready().await?;
         }
@@ -399,7 +400,7 @@ impl AcmeIssuer {
         record.remove().await;
         outcome.map_err(|failure| match failure.problem {
             // The descriptions of these problems refer to the host's addresses.
-            Problem::Dns | Problem::Connection | Problem::WrongAnswer => {
+            Problem::Dns | Problem::Connection | Problem::WrongResponse => {
                 let note = propagated.err().map(|reason| format!("{reason}; ")).unwrap_or_default();
                 OrderFailure::other(format!("DNS-01 validation failed: {note}{}", failure.detail))
             }
@@ -674,7 +675,7 @@ fn classify_problem(problem: &instant_acme::Problem) -> Problem {
     match problem_type(problem) {
         "dns" => Problem::Dns,
         "connection" => Problem::Connection,
-        "unauthorized" | "incorrectResponse" | "tls" => Problem::WrongAnswer,
+        "unauthorized" | "incorrectResponse" | "tls" => Problem::WrongResponse,
         "caa" => Problem::Caa,
         "rateLimited" => Problem::RateLimited,
         "rejectedIdentifier" | "unsupportedIdentifier" => Problem::Rejected,
@@ -696,7 +697,7 @@ impl OrderFailure {
     fn of_request(problem: &instant_acme::Problem) -> OrderFailure {
         let kind = match classify_problem(problem) {
             // Here the CA rejects the client itself, for example because its account was closed.
-            Problem::WrongAnswer => Problem::Other,
+            Problem::WrongResponse => Problem::Other,
             kind => kind,
         };
 

@@ -40,7 +40,7 @@ async fn lead(core: &Core) {
             run_scheduled(core, due, false).await;
             // Recorded only afterwards: if this leader is lost during the run, the next one repeats it, which is
             // harmless.
-            while !record_update(core, BackupUpdate::Begin { what: due, at: wall_time }).await {
+            while !record_update(core, BackupUpdate::MarkHandled { operation: due, at: wall_time }).await {
                 sleep(RETRY_PAUSE).await;
             }
             continue;
@@ -84,9 +84,9 @@ async fn run_scheduled(core: &Core, due: Schedulable, is_retry: bool) {
     warn!(error = refused.message, ?due, "scheduled backups failed");
     for batch in batches(core, None).await.unwrap_or_default() {
         for volume in batch.volumes {
-            record_update(core, BackupUpdate::Failed { volume, why: refused.message.clone() }).await;
+            record_update(core, BackupUpdate::Failed { volume, reason: refused.message.clone() }).await;
         }
     }
-    record_update(core, BackupUpdate::StateFailed { why: refused.message }).await;
+    record_update(core, BackupUpdate::StateFailed { reason: refused.message }).await;
     sleep(RETRY_PAUSE).await;
 }

@@ -113,7 +113,7 @@ impl Notifier {
             Err(failed) => return error!(%failed, "sending a notification panicked"),
         };
         let Some(delivery) = deliveries.get_mut(&key) else { return };
-        let is_new_failure = delivery.handle_answer(result, steady());
+        let is_new_failure = delivery.handle_result(result, steady());
         let Some(reason) = reason else { return };
 
         let target = targets(&state.settings).find(|target| target.key() == key);

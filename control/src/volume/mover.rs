@@ -85,7 +85,7 @@ pub async fn run(
 
     // If this fails too, `recover` repeats it on whichever server leads.
     let is_aborted =
-        mover.propose(VolumeUpdate::AbortMove { id: mover.id, why: refused.message.clone() }).await.is_ok();
+        mover.propose(VolumeUpdate::AbortMove { id: mover.id, reason: refused.message.clone() }).await.is_ok();
     let node = core.raft.state().volumes.get(volume).map(|record| record.node);
     Err(explain_failure(refused, volume, &mover.plan, node.filter(|_| is_aborted)))
 }
@@ -369,7 +369,7 @@ async fn abort_abandoned(core: &Core) {
     if let Some(id) = core.raft.state().active_move().map(|current| current.id) {
         propose(
             core,
-            VolumeUpdate::AbortMove { id, why: "the server that ran the move became unavailable".to_owned() },
+            VolumeUpdate::AbortMove { id, reason: "the server that ran the move became unavailable".to_owned() },
         )
         .await;
     }

@@ -86,7 +86,7 @@ async fn forward(
 ) -> Result<u64, String> {
     let Transfer { node: target, stream: Stream { sender, receiver } } = target;
     let target = target.as_str();
-    sender.set_stall(idle_timeout);
+    sender.set_stall_timeout(idle_timeout);
 
     let mut length = 0;
     loop {
@@ -116,7 +116,7 @@ async fn forward(
 
 async fn next_item(node: &str, receiver: &mut Receiver) -> Result<Item<TransferReply>, String> {
     match receiver.next_item().await {
-        Ok(Some(Item::Message(TransferReply::Failed { why: reason }))) => Err(format!("{node}: {reason}")),
+        Ok(Some(Item::Message(TransferReply::Failed { reason }))) => Err(format!("{node}: {reason}")),
         Ok(Some(item)) => Ok(item),
         Ok(None) => Err(interrupted(node, &StreamError::Ended)),
         Err(error) => Err(interrupted(node, &error)),

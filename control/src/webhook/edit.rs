@@ -9,7 +9,7 @@ use crate::core::{ApiResult, Core};
 use crate::refusal::invalid;
 
 pub async fn edit(core: &Core, caller: &Caller, name_or_id: &str, mut settings: WebhookSettings) -> ApiResult {
-    core.authorise(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
     let state = core.read().await?;
     let (id, webhook) = find(&state, caller, name_or_id)?;
     if webhook.name == POLLED {

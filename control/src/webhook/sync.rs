@@ -18,7 +18,9 @@ use orca_model::secret::{SecretName, TokenId};
 use orca_model::state::{Role, State};
 use orca_model::time::Timestamp;
 use orca_model::webhook::delivery::Commit;
-use orca_model::webhook::{Handled, POLLED, Pending, PushOutcome, SyncTrigger, Webhook, WebhookTarget, WebhookUpdate};
+use orca_model::webhook::{
+    POLLED, Pending, PushOutcome, PushResult, SyncTrigger, Webhook, WebhookTarget, WebhookUpdate,
+};
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Reason, Refused};
 use tokio::time::{Instant, sleep};
@@ -44,7 +46,7 @@ const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Handles one push that a webhook has accepted.
 pub async fn push(core: Arc<Core>, id: TokenId, webhook: Webhook, pending: Pending) {
     let original = webhook.clone();
-    let trigger = if pending.commit.is_some() { SyncTrigger::Push } else { SyncTrigger::Person };
+    let trigger = if pending.commit.is_some() { SyncTrigger::Push } else { SyncTrigger::Manual };
     let handled = match &webhook.target {
         WebhookTarget::Redeploy(service) if has_build(&core.raft.state(), service) => {
             Box::pin(rebuild(&core, &id, &webhook, service, pending.commit.as_ref())).await
@@ -72,7 +74,7 @@ pub async fn poll(core: Arc<Core>) {
     let Some(webhook) = core.raft.state().polled() else { return };
     let last = webhook.progress.last.clone();
     let pending = webhook.progress.pending.clone();
-    let trigger = if pending.is_some() { SyncTrigger::Person } else { SyncTrigger::Poll };
+    let trigger = if pending.is_some() { SyncTrigger::Manual } else { SyncTrigger::Poll };
     let WebhookTarget::Infra { path } = webhook.target.clone() else { return };
     let mirror = Mirror::at(directory(&core).join(POLLED));
     let source = InfraSource { webhook, id: polled_id(), path, mirror, trigger };
@@ -88,7 +90,7 @@ pub async fn poll(core: Arc<Core>) {
     }
 
     // Most polls find no change, and those create no log entry.
-    let summary = |handled: &Handled| (handled.ending, handled.commit.clone(), handled.outcome.clone());
+    let summary = |handled: &PushResult| (handled.ending, handled.commit.clone(), handled.outcome.clone());
     let is_same = last.as_ref().map(summary) == Some(summary(&handled));
     if pending.is_some() || !is_same {
         record_outcome(&core, None, pending.map(|pending| pending.since), handled).await;
@@ -101,7 +103,7 @@ pub fn polled_id() -> TokenId {
 }
 
 /// Records the outcome in the cluster state.
-async fn record_outcome(core: &Core, id: Option<TokenId>, since: Option<Timestamp>, handled: Handled) {
+async fn record_outcome(core: &Core, id: Option<TokenId>, since: Option<Timestamp>, handled: PushResult) {
     let actor = handled.commit.as_ref().map_or(Actor::Orca, |commit| Actor::Push {
         webhook: webhook_name(core, id.as_ref()),
         commit: commit.id.clone(),
@@ -135,9 +137,9 @@ async fn propose_until_committed(core: &Core, caller: &Caller, update: WebhookUp
 }
 
 /// The record of a processed push: its commit, its status and a message for the user.
-fn handled(commit: Option<&Commit>, status: PushOutcome, outcome: String) -> Handled {
+fn handled(commit: Option<&Commit>, status: PushOutcome, outcome: String) -> PushResult {
     // The state machine sets the timestamp.
-    Handled { at: Timestamp::default(), commit: commit.cloned(), ending: status, outcome }
+    PushResult { at: Timestamp::default(), commit: commit.cloned(), ending: status, outcome }
 }
 
 /// Whether Orca builds the image of this service.

@@ -205,7 +205,7 @@ async fn a_name_that_resolves_elsewhere_is_reported_and_starts_a_reachability_ch
     deploy(&node, pebble.directory()).await;
     let record = wait_failures(&node, 1).await;
     let failure = &record.failures[0];
-    assert_eq!(failure.problem, Problem::WrongAnswer, "{}", failure.detail);
+    assert_eq!(failure.problem, Problem::WrongResponse, "{}", failure.detail);
 
     agent
         .wait_until("the reachability check", |desired| desired.tables.certificates.challenges.contains_key(CHECK_HOST))
@@ -232,7 +232,7 @@ async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() 
     let other = tokio::spawn(serve_http_challenges(http(), watch::channel(DesiredState::default()).1));
     deploy(&node, pebble.directory()).await;
     let record = wait_failures(&node, 1).await;
-    assert_eq!(record.failures[0].problem, Problem::WrongAnswer);
+    assert_eq!(record.failures[0].problem, Problem::WrongResponse);
 
     let scheduled = record.order_at(&pebble.directory(), crate::support::now()).unwrap();
     other.abort();

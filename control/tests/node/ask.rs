@@ -6,7 +6,7 @@ use orca_model::id::Label;
 use orca_model::spec::Settings;
 use orca_model::spec::ai::Ai;
 use orca_model::state::Role;
-use orca_wire::message::client::{Answered, Ask, Conversation, Generate, Generated, Request, Response, SetSecret};
+use orca_wire::message::client::{Ask, AskResponse, Conversation, Generate, Generated, Request, Response, SetSecret};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -77,9 +77,9 @@ async fn set_model(admin: &Client, url: &str) {
     assert!(matches!(admin.request(Request::SetSettings(settings)).await, Response::Done { .. }));
 }
 
-async fn ask(client: &Client, ask: Ask) -> Answered {
+async fn ask(client: &Client, ask: Ask) -> AskResponse {
     match client.request(Request::Ask(Box::new(ask))).await {
-        Response::Answered(response) => *response,
+        Response::AskResponse(response) => *response,
         other => panic!("{other:?}"),
     }
 }
@@ -105,7 +105,7 @@ async fn a_question_needs_no_model_and_reveals_only_the_callers_projects() {
     let first = &response.answer.causes[0];
     assert!(first.text.contains("stopped") && first.fix.as_ref().unwrap().contains("orca start shop/web"), "{first:?}");
     assert!(response.answer.evidence.iter().any(|evidence| evidence.text.contains("stopped")), "{response:?}");
-    assert!(response.prose.is_none() && response.model_failed.is_none());
+    assert!(response.explanation.is_none() && response.model_failed.is_none());
 
     let over_http =
         http(&node, Some(&node.token()), "POST", "/api/v1/ask", "{\"question\":\"why is web down?\"}").await;
@@ -116,7 +116,7 @@ async fn a_question_needs_no_model_and_reveals_only_the_callers_projects() {
     // The same response as for a service that does not exist.
     let [hidden, absent] =
         [ask(&outsider, question("why is shop/web down?")), ask(&outsider, question("why is shop/foo down?"))];
-    let causes = |response: Answered| serde_json::to_value(&response.answer.causes).unwrap().to_string();
+    let causes = |response: AskResponse| serde_json::to_value(&response.answer.causes).unwrap().to_string();
     assert_eq!(causes(hidden.await), causes(absent.await).replace("foo", "web"));
     node.stop().await;
 }
@@ -137,14 +137,15 @@ async fn a_model_is_shown_the_evidence_and_no_secret() {
     let evidence = &response.answer.evidence;
     assert!(evidence.iter().any(|evidence| evidence.text.contains("authentication failed")), "{response:?}");
 
-    let prose = response.prose.expect("the model answered");
-    let claims: Vec<(&str, bool)> = prose.claims.iter().map(|claim| (claim.text.as_str(), claim.unfounded)).collect();
+    let explanation = response.explanation.expect("the model answered");
+    let claims: Vec<(&str, bool)> =
+        explanation.claims.iter().map(|claim| (claim.text.as_str(), claim.is_unsupported)).collect();
     assert_eq!(claims, [("The login is refused.", false), ("It was the moon.", true)]);
 
     let conversation =
         Conversation { answer: response.answer, turns: vec![(text, "The login is refused.".to_owned())] };
     let follow_up = ask(&admin, Ask { before: Some(conversation), ..question("and now?") }).await;
-    assert_eq!(follow_up.prose.unwrap().claims[0].text, "Restart it.");
+    assert_eq!(follow_up.explanation.unwrap().claims[0].text, "Restart it.");
 
     let requests = server.requests();
     assert_eq!(requests.len(), 2);
@@ -157,7 +158,7 @@ async fn a_model_is_shown_the_evidence_and_no_secret() {
     assert!(requests[1].contains("The login is refused."), "the follow-up includes the earlier reply");
 
     let without_model = ask(&admin, Ask { without_model: true, ..question("leaky") }).await;
-    assert!(without_model.prose.is_none() && server.requests().len() == 2);
+    assert!(without_model.explanation.is_none() && server.requests().len() == 2);
     node.stop().await;
 }
 
@@ -172,7 +173,7 @@ async fn an_unavailable_model_falls_back_to_the_built_in_diagnosis_with_the_reas
     let port = bound.local_addr().unwrap().port();
     set_model(&admin, &format!("http://127.0.0.1:{port}/v1")).await;
     let response = ask(&admin, question("")).await;
-    assert!(response.prose.is_none() && !response.answer.summary.is_empty());
+    assert!(response.explanation.is_none() && !response.answer.summary.is_empty());
     assert!(response.model_failed.as_ref().unwrap().contains("cannot be reached"), "{response:?}");
 
     let unauthorized_server = ModelServer::start(401, &["no"]).await;
@@ -187,7 +188,7 @@ async fn a_model_corrects_its_file_until_the_parser_accepts_it() {
     async fn generate(admin: &Client) -> Generated {
         let project = Label::new("shop").unwrap();
         match admin
-            .request(Request::Generate(Generate { wanted: "redis".to_owned(), project, without_model: false }))
+            .request(Request::Generate(Generate { description: "redis".to_owned(), project, without_model: false }))
             .await
         {
             Response::Generated(generated) => generated,

@@ -243,12 +243,12 @@ async fn a_module_can_be_deployed_after_its_upload_and_is_served_to_the_node() {
     );
     let endpoint = orca_wire::Endpoint::client(orca_wire::Access::Certificate(identity.unwrap())).unwrap();
     let connection = endpoint
-        .dial(node.handle.quic_address(), orca_wire::Plane::Agent, orca_wire::ExpectedPeer::Anyone)
+        .dial(node.handle.quic_address(), orca_wire::Plane::Agent, orca_wire::ExpectedPeer::AnyNode)
         .await
         .unwrap();
     let mut stream = connection.open(&AgentRequest::Module { digest }).await.unwrap();
     let blob = stream.next_within::<Blob>(WAIT_TIMEOUT).await.unwrap();
-    assert!(matches!(blob, Blob::Here { size: served_size } if served_size == size));
+    assert!(matches!(blob, Blob::Found { size: served_size } if served_size == size));
 
     let mut received = Vec::new();
     while let Some(part) = stream.next_bytes().await.unwrap() {

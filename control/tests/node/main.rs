@@ -5,7 +5,7 @@
 
 mod acme;
 mod ask;
-mod authorise;
+mod authorize;
 mod build;
 mod deploy;
 mod http;

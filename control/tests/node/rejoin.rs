@@ -106,7 +106,7 @@ async fn an_expired_certificate_allows_only_its_renewal_and_only_for_a_member() 
 
     let connection = dial(&node, new).await.unwrap();
     let first: ToAgent = attach(&connection, "one").await.next_within(WAIT_TIMEOUT).await.unwrap();
-    assert!(matches!(first, ToAgent::Leads), "{first:?}");
+    assert!(matches!(first, ToAgent::BecameLeader), "{first:?}");
 
     node.admin().await.request(Request::RemoveNode { node: "two".to_owned() }).await;
     node.wait_until("the removal", |state| !state.nodes.contains_key(&id)).await;
@@ -122,7 +122,7 @@ async fn an_old_copy_of_a_connected_node_gets_no_certificate_and_learns_that_it_
     let mut session = attach(&original, "original").await;
     session.next_within::<ToAgent>(WAIT_TIMEOUT).await.unwrap();
     let respond = |_: AgentRpc, stream: Stream| async move {
-        stream.answer(&Images::Here(Default::default())).await.unwrap();
+        stream.respond(&Images::Found(Default::default())).await.unwrap();
     };
     tokio::spawn(async move { original.serve(respond).await });
 
@@ -167,7 +167,7 @@ async fn a_witness_receives_nothing_and_does_not_delay_a_rollout() {
     let connection = dial(&node, identity.clone()).await.unwrap();
     let mut session = attach(&connection, "witness").await;
     let first: ToAgent = session.next_within(WAIT_TIMEOUT).await.unwrap();
-    assert!(matches!(first, ToAgent::Leads), "{first:?}");
+    assert!(matches!(first, ToAgent::BecameLeader), "{first:?}");
 
     // It stays alive, and acknowledges nothing.
     tokio::spawn(async move {
@@ -188,12 +188,12 @@ async fn a_witness_receives_nothing_and_does_not_delay_a_rollout() {
     let mut session = attach(&connection, "witness").await;
     loop {
         match session.next_within::<ToAgent>(WAIT_TIMEOUT).await.unwrap() {
-            ToAgent::Leads => session.send(&FromAgent::Report(Box::default())).await.unwrap(),
-            ToAgent::Goal(desired) => {
+            ToAgent::BecameLeader => session.send(&FromAgent::Report(Box::default())).await.unwrap(),
+            ToAgent::DesiredState(desired) => {
                 assert_eq!((desired.replicas.len(), desired.tables.services.len()), (0, 0));
                 break;
             }
-            ToAgent::GoalChanges(_) | ToAgent::Follows | ToAgent::Servers(_) => {}
+            ToAgent::DesiredStateDelta(_) | ToAgent::BecameFollower | ToAgent::Servers(_) => {}
         }
     }
 }

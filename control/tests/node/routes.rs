@@ -28,7 +28,7 @@ async fn a_job_runs_and_a_node_is_drained() {
 
     assert_eq!(send("POST", "services/shop/report/run", "").await.json()["attempt"], 1);
     let report = "shop/report".parse().unwrap();
-    node.wait_until("the end of the run", |state| state.services[&report].attempts.going().next().is_none()).await;
+    node.wait_until("the end of the run", |state| state.services[&report].attempts.active().next().is_none()).await;
     let attempts = send("GET", "services/shop/report/attempts", "").await.json();
     assert!(attempts["job"] == true && attempts["attempts"][0]["result"].is_object(), "{attempts}");
     assert_eq!(send("GET", "jobs", "").await.json()["services"], json!([attempts]));
@@ -38,7 +38,7 @@ async fn a_job_runs_and_a_node_is_drained() {
 
     for (action, availability) in [("drain", Availability::Drain), ("undrain", Availability::Serve)] {
         expect_response(&send("POST", &format!("nodes/one/{action}"), "").await, 200, "generation");
-        node.wait_until(action, |state| state.nodes.values().all(|node| node.duty == availability)).await;
+        node.wait_until(action, |state| state.nodes.values().all(|node| node.availability == availability)).await;
     }
     expect_response(&send("POST", "nodes/two/drain", "").await, 404, "there is no node two");
     node.stop().await;

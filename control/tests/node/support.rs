@@ -164,7 +164,7 @@ pub struct Client {
 impl Client {
     pub async fn dial(node: &Node, access: Access) -> Result<Client, String> {
         let endpoint = Endpoint::client(access).unwrap();
-        let dialed = endpoint.dial(node.handle.quic_address(), Plane::Client, ExpectedPeer::Anyone).await;
+        let dialed = endpoint.dial(node.handle.quic_address(), Plane::Client, ExpectedPeer::AnyNode).await;
         Ok(Client { connection: dialed.map_err(|error| error.to_string())?, _endpoint: endpoint })
     }
 
@@ -219,7 +219,7 @@ impl Agent {
     async fn attach(node: &Node) -> Agent {
         let identity = Identity::load(&Layout::new(&node.data_dir()).node(), None, now()).unwrap();
         let endpoint = Endpoint::client(Access::Certificate(identity)).unwrap();
-        let connection = endpoint.dial(node.handle.quic_address(), Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
+        let connection = endpoint.dial(node.handle.quic_address(), Plane::Agent, ExpectedPeer::AnyNode).await.unwrap();
         let attach =
             AgentRequest::Attach(Attach { version: "test".to_owned(), address: None, instance: None, is_clone: false });
         let stream = connection.open(&attach).await.unwrap();
@@ -267,9 +267,9 @@ async fn run_session(mut stream: Stream, desired_sender: watch::Sender<DesiredSt
         tokio::select! {
             message = stream.receiver.next::<ToAgent>() => {
                 match message {
-                    Ok(Some(ToAgent::Goal(desired))) => current = *desired,
-                    Ok(Some(ToAgent::GoalChanges(changes))) => assert!(changes.apply_to(&mut current), "the changes are for another desired state"),
-                    Ok(Some(ToAgent::Leads | ToAgent::Follows | ToAgent::Servers(_))) => continue,
+                    Ok(Some(ToAgent::DesiredState(desired))) => current = *desired,
+                    Ok(Some(ToAgent::DesiredStateDelta(changes))) => assert!(changes.apply_to(&mut current), "the changes are for another desired state"),
+                    Ok(Some(ToAgent::BecameLeader | ToAgent::BecameFollower | ToAgent::Servers(_))) => continue,
                     Ok(None) | Err(_) => return,
                 }
                 last = build_report(&current, &last);
@@ -288,7 +288,7 @@ async fn run_session(mut stream: Stream, desired_sender: watch::Sender<DesiredSt
 
 fn build_report(desired: &DesiredState, last: &Observed) -> Observed {
     let replicas = desired.replicas.iter().map(|(id, replica)| {
-        let phase = match replica.duty {
+        let phase = match replica.availability {
             DesiredPhase::Run => Phase::Ready,
             DesiredPhase::Prepare => Phase::Prepared,
             DesiredPhase::Once => Phase::Ended,
@@ -308,13 +308,13 @@ fn build_report(desired: &DesiredState, last: &Observed) -> Observed {
             restarts: 0,
             failures: 0,
             last_exit: None,
-            trouble: None,
+            current_error: None,
             usage: ReplicaUsage::default(),
             pulled: None,
             pulling: None,
-            unasked: None,
+            registry_error: None,
             ready_after_ms: Some(1),
-            on_trial: false,
+            is_probe_unconfirmed: false,
             runs: BTreeMap::new(),
         };
         (*id, Arc::new(report))
@@ -364,25 +364,25 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
             }
             if rpc.service.service.as_str() == "torn" && rpc.replica.0 % 2 == 1 {
                 let failed = LogRead::Failed { failed: "too many open files".to_owned() };
-                return stream.answer(&failed).await.unwrap();
+                return stream.respond(&failed).await.unwrap();
             }
             stream.finish().await.unwrap();
         }
-        AgentRpc::PastLogs(_) => stream.answer(&PastLogs::Here(Default::default())).await.unwrap(),
-        AgentRpc::TurnDataPlane { on } => {
-            let how = Some(if on { "by the kernel" } else { "switched off" }.to_owned());
-            stream.answer(&DataPlaneSwitched::Done { how }).await.unwrap();
+        AgentRpc::PastLogs(_) => stream.respond(&PastLogs::Found(Default::default())).await.unwrap(),
+        AgentRpc::SetDataPlane { on } => {
+            let description = Some(if on { "by the kernel" } else { "switched off" }.to_owned());
+            stream.respond(&DataPlaneSwitched::Done { description }).await.unwrap();
         }
         AgentRpc::Backup(_) => {
-            let failed = BackupStep::Failed { volume: None, why: "this node keeps no volumes".to_owned() };
-            stream.answer(&failed).await.unwrap();
+            let failed = BackupStep::Failed { volume: None, reason: "this node keeps no volumes".to_owned() };
+            stream.respond(&failed).await.unwrap();
         }
         AgentRpc::Update(_)
         | AgentRpc::Build(_)
         | AgentRpc::Image(_)
         | AgentRpc::Transfer(_)
         | AgentRpc::Attach { .. } => stream.finish().await.unwrap(),
-        AgentRpc::Images(_) => stream.answer(&Images::Here(Default::default())).await.unwrap(),
+        AgentRpc::Images(_) => stream.respond(&Images::Found(Default::default())).await.unwrap(),
         AgentRpc::Exec(rpc) => {
             let text = rpc.command.join(" ").into_bytes();
             stream.send(&ExecOutput::Stdout(orca_model::secret::Opaque(text))).await.unwrap();

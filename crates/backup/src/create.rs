@@ -43,8 +43,8 @@ pub trait Writers {
 
 /// A request to back up a set of volumes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Creation {
-    pub volumes: Vec<Member>,
+pub struct CreateRequest {
+    pub volumes: Vec<SetMember>,
     /// The cluster's name, which is the host name for `restic`.
     pub host: String,
     /// The label of the snapshots unless they are [frozen](CopyConsistency::Frozen).
@@ -56,7 +56,7 @@ pub struct Creation {
 
 /// One volume of a set.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Member {
+pub struct SetMember {
     pub volume: VolumeName,
     pub directory: PathBuf,
     pub lineage: Option<Lineage>,
@@ -64,13 +64,13 @@ pub struct Member {
 
 /// The result of the first pass over a volume.
 struct FirstPass<'a> {
-    member: &'a Member,
+    member: &'a SetMember,
     files: Arc<FirstPassFiles>,
     snapshot: SnapshotFile,
 }
 
 impl OpenRepository {
-    pub fn create(self, request: &Creation, writers: &mut dyn Writers) -> Result<Vec<Snapshot>> {
+    pub fn create(self, request: &CreateRequest, writers: &mut dyn Writers) -> Result<Vec<Snapshot>> {
         let archiver = self.archiver()?;
         let mut consistency = request.copied;
         if consistency == CopyConsistency::AtRest {
@@ -110,7 +110,7 @@ impl OpenRepository {
     }
 }
 
-impl Creation {
+impl CreateRequest {
     fn single_pass(&self, archiver: &Archiver, consistency: CopyConsistency) -> Result<Vec<SnapshotFile>> {
         let time = Zoned::now();
         store_all_or_none(archiver, &self.volumes, |member| {
@@ -228,7 +228,7 @@ impl Creation {
         )))
     }
 
-    fn source(&self, member: &Member) -> Result<Volume> {
+    fn source(&self, member: &SetMember) -> Result<Volume> {
         Ok(Volume::new(&member.directory, member.volume.volume.hyphenated(), &self.exclude)?)
     }
 
@@ -260,7 +260,7 @@ impl Creation {
     fn archive_live(
         &self,
         archiver: &Archiver,
-        member: &Member,
+        member: &SetMember,
         files: Arc<FirstPassFiles>,
         snapshot: SnapshotFile,
         parent: Option<&SnapshotFile>,
@@ -273,7 +273,7 @@ impl Creation {
     fn archive<S>(
         &self,
         archiver: &Archiver,
-        member: &Member,
+        member: &SetMember,
         source: &S,
         read_summary: &ReadSummary,
         snapshot: SnapshotFile,
@@ -314,7 +314,7 @@ fn describe_snapshots(files: &[SnapshotFile], reason: Option<&str>) -> Result<Ve
     for file in files {
         let snapshot = parse_snapshot(file)
             .ok_or_else(|| BackupError::Volume("the repository did not store the snapshot's name".to_owned()))?;
-        snapshots.push(Snapshot { why: reason.map(str::to_owned), ..snapshot });
+        snapshots.push(Snapshot { reason: reason.map(str::to_owned), ..snapshot });
     }
     Ok(snapshots)
 }

@@ -1,6 +1,6 @@
 //! Backups in restic's repository format, version 2. `restic` can read, check and restore everything written here.
 //!
-//! Each job runs in a low-priority child process, which is this binary started as [`work`]: memory use grows with the
+//! Each job runs in a low-priority child process, which is this binary started as [`run_worker`]: memory use grows with the
 //! size of the repository, and [`rustic_core`] panics on some errors. The worker reads one [`Job`] from its standard
 //! input and writes progress and requests to its standard output.
 
@@ -33,9 +33,9 @@ use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-pub use self::create::{Creation, Member};
+pub use self::create::{CreateRequest, SetMember};
 pub use self::process::{ProcessError, RunningJob};
-pub use self::worker::work;
+pub use self::worker::run_worker;
 
 /// The argument that makes the binary run one job.
 pub const ARGUMENT: &str = "back-up";
@@ -65,7 +65,7 @@ pub struct Job {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Task {
     /// Creates the repository if there is none. Results in [`Outcome::Created`].
-    Create(Creation),
+    Create(CreateRequest),
     /// Results in [`Outcome::Listed`], oldest first.
     List,
     /// Restores a backup of the volume into a directory that does not exist yet, and reads back every byte. Results in
@@ -123,11 +123,13 @@ pub enum WorkerInput {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    Made(Vec<Snapshot>),
+    #[serde(rename = "Made")]
+    Created(Vec<Snapshot>),
     Listed(Vec<Snapshot>, Vec<StateBackup>),
     Restored(Snapshot),
     Done,
-    StateMade(StateBackup),
+    #[serde(rename = "StateMade")]
+    StateCreated(StateBackup),
 }
 
 /// Text that is never displayed and is wiped on drop.

@@ -72,7 +72,7 @@ impl RunningJob {
 
     /// Responds to a request of the worker. Write errors are ignored: if the worker has exited, the next read reports
     /// it.
-    pub async fn answer(&mut self, response: &WorkerInput) {
+    pub async fn respond(&mut self, response: &WorkerInput) {
         let mut line = serde_json::to_vec(response).unwrap_or_default();
         line.push(b'\n');
         let _ = self.input.write_all(&line).await;

@@ -315,7 +315,7 @@ impl OpenRepository {
     /// Deletes the backups of `host` that the policy does not keep, and prunes their data. The newest backup of each
     /// volume, and of the cluster state, is always kept.
     pub fn forget(&self, policy: RetentionPolicy, host: &str) -> Result<()> {
-        if policy.is_all() {
+        if policy.keeps_everything() {
             return Ok(());
         }
 
@@ -456,7 +456,7 @@ pub fn parse_snapshot(snapshot: &SnapshotFile) -> Option<Snapshot> {
         added: summary.map_or(0, |summary| summary.data_added_packed),
         resized: Vec::new(),
         copied: CopyConsistency::ALL.into_iter().find(|copied| snapshot.tags.contains(copied.as_str()))?,
-        why: None,
+        reason: None,
         origin: Some(crate::tags::origin(snapshot)),
     })
 }

@@ -19,7 +19,7 @@ use s3s_fs::FileSystem;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
-use crate::create::{Creation, Member, Writers};
+use crate::create::{CreateRequest, SetMember, Writers};
 use crate::progress::ProgressReporter;
 use crate::repository::{BackupError, RepositoryHandle};
 use crate::worker::{JobError, run_job};
@@ -115,9 +115,9 @@ impl Fixture {
 
     /// Backs up a volume that is being written to.
     fn create_frozen(&self, writers: &mut dyn Writers, exclude: &[&str]) -> Snapshot {
-        let task = Task::Create(Creation { pause: PAUSE, ..self.creation(HOST, exclude) });
+        let task = Task::Create(CreateRequest { pause: PAUSE, ..self.creation(HOST, exclude) });
         match run_job(Job { access: self.access.clone(), task }, writers) {
-            Ok(Outcome::Made(mut snapshots)) => snapshots.remove(0),
+            Ok(Outcome::Created(mut snapshots)) => snapshots.remove(0),
             other => panic!("{other:?}"),
         }
     }
@@ -126,9 +126,9 @@ impl Fixture {
         self.create_as(HOST, exclude)
     }
 
-    fn creation(&self, host: &str, exclude: &[&str]) -> Creation {
-        Creation {
-            volumes: vec![Member { volume: volume(), directory: self.path("volume"), lineage: None }],
+    fn creation(&self, host: &str, exclude: &[&str]) -> CreateRequest {
+        CreateRequest {
+            volumes: vec![SetMember { volume: volume(), directory: self.path("volume"), lineage: None }],
             host: host.to_owned(),
             copied: CopyConsistency::InUse,
             exclude: exclude.iter().map(|pattern| (*pattern).to_owned()).collect(),
@@ -139,7 +139,7 @@ impl Fixture {
     fn create_as(&self, host: &str, exclude: &[&str]) -> Result<Snapshot, JobError> {
         self.job(Task::Create(self.creation(host, exclude))).map(|outcome| match outcome {
             // The repository does not store the reason.
-            Outcome::Made(mut snapshots) => Snapshot { why: None, ..snapshots.remove(0) },
+            Outcome::Created(mut snapshots) => Snapshot { reason: None, ..snapshots.remove(0) },
             other => panic!("{other:?}"),
         })
     }
@@ -541,7 +541,7 @@ fn files_that_are_written_together_are_consistent_in_the_backup() {
                 &mut MutexWriters { write_lock: &write_lock, is_pause_requested: &is_pause_requested, guard: None },
                 &[],
             );
-            assert_eq!((snapshot.copied, snapshot.why), (CopyConsistency::Frozen, None));
+            assert_eq!((snapshot.copied, snapshot.reason), (CopyConsistency::Frozen, None));
             let into = format!("back-{round}");
             fixture.restore(Some(&snapshot.id), &into).unwrap();
             let [first, second] =
@@ -590,7 +590,7 @@ fn a_frozen_backup_has_exactly_the_content_at_the_time_of_the_pause() {
         ScriptedWriters { before_pause: Some(Box::new(write)), on_resume: Some(Box::new(write_after_resume)) };
     let snapshot = fixture.create_frozen(&mut writers, &["*.tmp"]);
     drop(writers);
-    assert_eq!((snapshot.copied, snapshot.why.as_ref()), (CopyConsistency::Frozen, None));
+    assert_eq!((snapshot.copied, snapshot.reason.as_ref()), (CopyConsistency::Frozen, None));
     assert_eq!(fixture.list(), [first, snapshot]);
 
     fixture.restore(None, "back").unwrap();
@@ -609,14 +609,14 @@ fn a_frozen_backup_has_exactly_the_content_at_the_time_of_the_pause() {
 fn a_backup_that_could_not_be_frozen_is_stored_and_reports_the_reason() {
     let fixture = Fixture::in_directory();
     let refused = fixture.create_frozen(&mut ScriptedWriters::default(), &[]);
-    assert_eq!((refused.copied, refused.why.as_deref()), (CopyConsistency::InUse, Some("nobody can pause it")));
+    assert_eq!((refused.copied, refused.reason.as_deref()), (CopyConsistency::InUse, Some("nobody can pause it")));
 
     let on_resume = || Err(BackupError::Volume("it went on too early".to_owned()));
     let early = fixture.create_frozen(
         &mut ScriptedWriters { before_pause: Some(Box::new(|| {})), on_resume: Some(Box::new(on_resume)) },
         &[],
     );
-    assert_eq!((early.copied, early.why.as_deref()), (CopyConsistency::InUse, Some("it went on too early")));
+    assert_eq!((early.copied, early.reason.as_deref()), (CopyConsistency::InUse, Some("it went on too early")));
 
     let ids: Vec<String> = fixture.list().into_iter().map(|snapshot| snapshot.id).collect();
     assert_eq!(ids, [refused.id, early.id]);

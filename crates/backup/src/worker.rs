@@ -25,7 +25,7 @@ const IDLE_CPU_TIME_MAX: Duration = Duration::from_millis(5);
 pub struct JobError(pub String);
 
 /// Reads a job from standard input. Exits when the other end is closed.
-pub fn work() -> ExitCode {
+pub fn run_worker() -> ExitCode {
     disable_core_dumps();
     let mut line = String::new();
     if io::stdin().lock().read_line(&mut line).is_err() {
@@ -140,7 +140,9 @@ fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcom
     let Job { access, task } = job;
     let handle = RepositoryHandle::new(access, ProgressReporter, runtime)?;
     Ok(match task {
-        Task::Create(request) => Outcome::Made(with_low_priority(handle.open_or_create()?).create(&request, writers)?),
+        Task::Create(request) => {
+            Outcome::Created(with_low_priority(handle.open_or_create()?).create(&request, writers)?)
+        }
         Task::List if !handle.exists()? => Outcome::Listed(Vec::new(), Vec::new()),
         Task::List => {
             let repository = handle.open()?;
@@ -157,7 +159,7 @@ fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcom
             with_low_priority(handle.open()?).forget(keep, &host)?;
             Outcome::Done
         }
-        Task::CreateState { host, at, bytes } => Outcome::StateMade(
+        Task::CreateState { host, at, bytes } => Outcome::StateCreated(
             with_low_priority(handle.open_or_create()?).create_state(&host, at, bytes, Input { remaining: bytes })?,
         ),
         Task::ReadState { id } => {

@@ -77,10 +77,10 @@ impl Change<'_> {
     /// Returns the change, or [`None`] if the command had no effect. An `Err` leaves the state unchanged.
     fn execute(&mut self, command: Command) -> Result<Option<Detail>, Refusal> {
         match command {
-            Command::Found(config) => self.bootstrap(*config),
+            Command::Bootstrap(config) => self.bootstrap(*config),
             Command::Admit(node) => self.admit(node),
             Command::CreateJoinToken { id, token } => self.create_join_token(id, token),
-            Command::SetNodeDuty { node, duty } => self.set_node_availability(node, duty),
+            Command::SetNodeAvailability { node, availability } => self.set_node_availability(node, availability),
             Command::RemoveNode { node } => self.remove_node(node),
             Command::MoveNode { node, address } => self.move_node(node, address),
             Command::Rebalance { parent, targets } => self.rebalance(parent, targets),
@@ -124,12 +124,12 @@ impl Change<'_> {
 
     fn bootstrap(&mut self, config: BootstrapConfig) -> Result<Option<Detail>, Refusal> {
         if self.state.cluster.is_some() {
-            return Err(Refusal::Founded);
+            return Err(Refusal::AlreadyBootstrapped);
         }
         let BootstrapConfig { id, name, ca_certificate, ca_key, root, data_key, token, node, version } = config;
         self.state.version = version;
-        self.emit(EventKind::ClusterFounded, None, format!("cluster {name} bootstrapped"));
-        self.state.cluster = Some(Cluster { id, name, founded: self.wall(), ca_certificate, ca_key, root });
+        self.emit(EventKind::ClusterBootstrapped, None, format!("cluster {name} bootstrapped"));
+        self.state.cluster = Some(Cluster { id, name, created_at: self.wall(), ca_certificate, ca_key, root });
         // The data key starts with one use, because it seals the CA's key.
         self.state.data_keys.insert(data_key.id.clone(), DataKey { key: data_key, uses: 1, rotating: false });
         self.state.tokens.insert(token.0, token.1);
@@ -197,6 +197,6 @@ impl Change<'_> {
             text,
         };
         self.events += 1;
-        event::keep(&mut self.state.events, event);
+        event::append(&mut self.state.events, event);
     }
 }

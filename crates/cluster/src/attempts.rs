@@ -15,19 +15,19 @@ pub fn next_try(deployed: &Deployed) -> Option<Timestamp> {
     let is_retryable = match &ended.result {
         AttemptResult::Exited { .. } | AttemptResult::Unknown { .. } => true,
         AttemptResult::Cancelled(Cancelled::TimedOut { .. }) => true,
-        AttemptResult::Cancelled(Cancelled::Because { .. }) | AttemptResult::NotBegun { .. } => false,
+        AttemptResult::Cancelled(Cancelled::Aborted { .. }) | AttemptResult::NotStarted { .. } => false,
     };
     (is_retryable && last.tries <= job.retries).then(|| ended.at + restart_delay(last.tries))
 }
 
 /// Whether a job has a run that is pending, running, or about to be retried.
 pub fn is_busy(deployed: &Deployed) -> bool {
-    deployed.attempts.going().any(Attempt::is_run) || next_try(deployed).is_some()
+    deployed.attempts.active().any(Attempt::is_run) || next_try(deployed).is_some()
 }
 
 /// Whether a service cannot start until it is redeployed, because its release command failed or its deploy was aborted
 /// before that.
 pub fn awaits_release(deployed: &Deployed) -> bool {
     let is_failed_or_absent = || deployed.attempts.release_of(deployed.template()).is_none_or(Attempt::has_failed);
-    deployed.wanted() > 0 && deployed.is_unreleased() && deployed.rollout.is_none() && is_failed_or_absent()
+    deployed.desired_replicas() > 0 && deployed.is_unreleased() && deployed.rollout.is_none() && is_failed_or_absent()
 }

@@ -155,7 +155,7 @@ impl Inventory {
     pub fn in_our_time(&self, node: NodeId, observed: Observed, now: Timestamp) -> Observed {
         match self.clock_offset(node, &observed, now) {
             0 => observed,
-            ahead => observed.turned_back(ahead),
+            ahead => observed.shifted_back(ahead),
         }
     }
 
@@ -266,7 +266,7 @@ impl Inventory {
     }
 
     /// Whether the node's last report may be stale and must not be relied on.
-    pub fn is_silent(&self, node: NodeId, now: Timestamp) -> bool {
+    pub fn is_unreachable(&self, node: NodeId, now: Timestamp) -> bool {
         self.silence(node, now) >= SUSPECT_AFTER
     }
 

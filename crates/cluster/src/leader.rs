@@ -159,7 +159,7 @@ impl Leader {
         if !self.state.nodes.contains_key(&node) {
             return;
         }
-        if self.inventory.is_silent(node, at) {
+        if self.inventory.is_unreachable(node, at) {
             self.due = self.due.max(Some(at));
         }
         self.inventory.note_contact(node, at);
@@ -184,8 +184,8 @@ impl Leader {
         }
 
         let observed = self.inventory.in_our_time(node, observed, now);
-        let before = self.inventory.observed(node).filter(|_| !self.inventory.is_silent(node, now));
-        let has_changed = before.is_none_or(|before| observed.is_news(before));
+        let before = self.inventory.observed(node).filter(|_| !self.inventory.is_unreachable(node, now));
+        let has_changed = before.is_none_or(|before| observed.differs_for_planning(before));
         let has_counted = before.is_none_or(|before| observed.traffic.services != before.traffic.services);
 
         self.inventory.record(node, observed, now);
@@ -201,7 +201,7 @@ impl Leader {
     /// unreachable for days, and its return counts as a change.
     fn is_idle(&self, now: Timestamp) -> bool {
         let State { services, placements, nodes, .. } = &*self.state;
-        let is_up_to_date = |node| self.desired_states.contains_key(node) && !self.inventory.is_silent(*node, now);
+        let is_up_to_date = |node| self.desired_states.contains_key(node) && !self.inventory.is_unreachable(*node, now);
         !self.proposing
             && self.waiting.is_empty()
             && nodes.iter().all(|(id, node)| node.dead || is_up_to_date(id))
@@ -373,7 +373,7 @@ impl Leader {
             | PlacementState::Stop { .. }
             | PlacementState::Once { .. } => None,
         });
-        let unrouted = drains.filter(|(_, since)| view.acknowledged_by_heard(*since)).map(|(id, _)| id).collect();
+        let unrouted = drains.filter(|(_, since)| view.acknowledged_by_reachable(*since)).map(|(id, _)| id).collect();
         self.inventory.note_unrouted(&unrouted, now);
     }
 
@@ -473,8 +473,8 @@ mod tests {
 
         /// Places a replica of `shop/web`, bypassing the planner.
         fn place(&mut self) -> ReplicaId {
-            self.state.replicas_made += 1;
-            let id = ReplicaId(self.state.replicas_made);
+            self.state.replicas_created += 1;
+            let id = ReplicaId(self.state.replicas_created);
             let service = "shop/web".parse().unwrap();
             let revision = Revision(1);
             let state = PlacementState::Serve;
@@ -509,14 +509,14 @@ mod tests {
             out_of_memory: false,
             after_ms: 1_000,
             last_lines: vec![],
-            ending: ExitReason::default(),
+            end_reason: ExitReason::default(),
         };
 
         let report = ReplicaReport {
             restarts: 1,
             failures: 1,
             last_exit: Some(exit),
-            ..ReplicaReport::bare("shop/web".parse().unwrap(), Revision(1), Phase::Starting, world.now)
+            ..ReplicaReport::minimal("shop/web".parse().unwrap(), Revision(1), Phase::Starting, world.now)
         };
 
         let report = Arc::new(report);
@@ -571,7 +571,7 @@ mod tests {
         ReplicaReport {
             address: Some("172.18.0.2:8080".parse().unwrap()),
             usage: ReplicaUsage { memory: orca_model::resource::Memory(memory), ..ReplicaUsage::default() },
-            ..ReplicaReport::bare("shop/web".parse().unwrap(), Revision(1), phase, Timestamp(1_000_000))
+            ..ReplicaReport::minimal("shop/web".parse().unwrap(), Revision(1), phase, Timestamp(1_000_000))
         }
     }
 
@@ -637,7 +637,7 @@ mod tests {
             }
             let rollout = world.state.services[&web].rollout.clone().unwrap();
             let baseline = rollout.baseline.unwrap();
-            (world.state.placements.len(), baseline.at, baseline.tally.0[&NODE].counted.requests)
+            (world.state.placements.len(), baseline.at, baseline.proxy_counters.0[&NODE].counted.requests)
         };
 
         let before = start - Duration::from_millis(800);

@@ -74,7 +74,7 @@ impl Usage {
         let mut first_excess = None;
         let mut check_limit = |kind: Limit, limit: u64, requested: u64, previous: u64| {
             if requested > limit && requested > previous && first_excess.is_none() {
-                first_excess = Some(Excess { what: kind, limit, wanted: requested });
+                first_excess = Some(Excess { kind, limit, requested });
             }
         };
 
@@ -91,7 +91,12 @@ impl Usage {
         let (count_before, bytes_before) = before.all_secrets();
         check_limit(Limit::Secrets, secrets, count, count_before);
         check_limit(Limit::SecretBytes, secret_bytes, bytes, bytes_before);
-        check_limit(Limit::GoalBytes, desired_state_bytes, self.desired_state_bytes, before.desired_state_bytes);
+        check_limit(
+            Limit::DesiredStateBytes,
+            desired_state_bytes,
+            self.desired_state_bytes,
+            before.desired_state_bytes,
+        );
         first_excess
     }
 }
@@ -218,7 +223,7 @@ mod tests {
 
         fn apply(&mut self, command: Command) -> Result<(), Refusal> {
             self.index += 1;
-            let command = self.limits.hold(command);
+            let command = self.limits.wrap_command(command);
             let entry = Entry { at: Timestamp(self.index), actor: Actor::Orca, source: None, command };
             let before = self.state.clone();
             match self.state.apply(self.index, entry) {
@@ -236,7 +241,7 @@ mod tests {
 
         fn assert_exceeds(&mut self, command: Command, limit: &Limit) {
             match self.apply(command) {
-                Err(Refusal::TooMuch(excess)) => assert_eq!(excess.what, *limit, "{excess}"),
+                Err(Refusal::LimitExceeded(excess)) => assert_eq!(excess.kind, *limit, "{excess}"),
                 other => panic!("{other:?}"),
             }
         }
@@ -283,10 +288,10 @@ mod tests {
                 address: Some("[2001:db8:1111:2222:3333:4444:5555:6666]:65535".parse().unwrap()),
                 digest: Some(format!("sha256:{}", "a".repeat(64))),
                 ready_after_ms: Some(1),
-                ..ReplicaReport::bare(
+                ..ReplicaReport::minimal(
                     replica.service.clone(),
                     replica.revision,
-                    if replica.duty == DesiredPhase::Run { Phase::Ready } else { Phase::Gone },
+                    if replica.availability == DesiredPhase::Run { Phase::Ready } else { Phase::Gone },
                     now,
                 )
             };
@@ -303,7 +308,7 @@ mod tests {
 
     #[test]
     fn a_desired_state_never_exceeds_its_computed_bound() {
-        let mut world = World::new(Limits::OURS);
+        let mut world = World::new(Limits::CURRENT);
         world.apply(secret("KEY", 1, 10)).unwrap();
         world.apply(Command::PutServices(put("shop", SHOP))).unwrap();
         let first = world.settle();
@@ -390,9 +395,9 @@ mod tests {
 
     #[test]
     fn an_oversized_service_is_refused_by_plan_and_deploy_with_a_hint() {
-        let mut world = World::new(Limits::OURS);
+        let mut world = World::new(Limits::CURRENT);
         let large = put("shop", &large_service(100));
-        let Err(planned) = preview_within(&world.state, &large, CallerScope::Cluster, &Limits::OURS) else {
+        let Err(planned) = preview_within(&world.state, &large, CallerScope::Cluster, &Limits::CURRENT) else {
             panic!("it is accepted")
         };
         assert_eq!(world.apply(Command::PutServices(large)), Err(planned.clone()));
@@ -401,12 +406,12 @@ mod tests {
         assert!(planned.to_string().contains(expected) && planned.to_string().contains("8Mi"), "{planned}");
         world.apply(Command::PutServices(put("shop", &large_service(10)))).unwrap();
         let service: ServiceName = "shop/web".parse().unwrap();
-        world.assert_exceeds(Command::Scale { service, replicas: 100 }, &Limit::GoalBytes);
+        world.assert_exceeds(Command::Scale { service, replicas: 100 }, &Limit::DesiredStateBytes);
     }
 
     #[test]
     fn secrets_of_the_greatest_length_are_refused_before_they_fill_a_desired_state() {
-        let mut world = World::new(Limits::OURS);
+        let mut world = World::new(Limits::CURRENT);
         let mut set = 0;
         let refused = loop {
             match world.apply(secret(&format!("shop/S{set}"), 1, 64 << 10)) {

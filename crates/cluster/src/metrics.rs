@@ -69,7 +69,7 @@ impl MetricRecorder {
         }
         let elapsed = view.now.since(std::mem::replace(&mut self.recorded, view.now));
         let is_reachable =
-            |node: NodeId| view.state.nodes.contains_key(&node) && !view.inventory.is_silent(node, view.now);
+            |node: NodeId| view.state.nodes.contains_key(&node) && !view.inventory.is_unreachable(node, view.now);
         self.proxies.retain(|node, _| interval == previous + 1 && is_reachable(*node));
         self.nodes.retain(|node, _| view.state.nodes.contains_key(node));
         self.services.retain(|name, _| view.state.services.contains_key(name));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use orca_model::event::{DeliveryCursors, Event, EventKind};
 use orca_model::human::grouped;
 use orca_model::id::NodeId;
-use orca_model::report::log_export::{ExportResult, ExportStatus, pause};
+use orca_model::report::log_export::{ExportResult, ExportStatus, retry_delay};
 use orca_model::spec::observability::Collector;
 use orca_model::spec::{Notify, Settings};
 use orca_model::state::State;
@@ -119,7 +119,7 @@ impl Delivery {
         self.done
     }
 
-    /// The events to send now, oldest first. If there are any, [`handle_answer`](Delivery::handle_answer) must be
+    /// The events to send now, oldest first. If there are any, [`handle_result`](Delivery::handle_result) must be
     /// called next.
     pub fn poll(
         &mut self,
@@ -146,7 +146,7 @@ impl Delivery {
 
     /// Returns whether to report a delivery failure. It is reported once until delivery recovers.
     #[must_use]
-    pub fn handle_answer(&mut self, result: ExportResult, now: Timestamp) -> bool {
+    pub fn handle_result(&mut self, result: ExportResult, now: Timestamp) -> bool {
         let Some(sent) = self.sending.take() else { return false };
         let after = match result {
             ExportResult::Accepted { rejected } => {
@@ -167,7 +167,7 @@ impl Delivery {
         };
 
         self.failures = self.failures.saturating_add(1);
-        self.retry_at = now + pause(self.failures, after);
+        self.retry_at = now + retry_delay(self.failures, after);
         let should_report = self.failures >= REPORT_AFTER_FAILURES && !self.is_failure_reported;
         self.is_failure_reported |= should_report;
         should_report
@@ -210,7 +210,7 @@ impl Losses {
     pub fn news(&mut self, state: &State, inventory: &Inventory, now: Timestamp) -> Vec<String> {
         let mut messages = Vec::new();
         for (node, report) in inventory.all() {
-            for ExportStatus { to, lost, fault: error, .. } in &report.facts.forwarded {
+            for ExportStatus { to, lost, error_message: error, .. } in &report.facts.forwarded {
                 // Losses that a new leader finds were reported by its predecessor.
                 let new = || ReportedLoss { lost: *lost, next_report: now };
                 let reported = self.0.entry((node, to.clone())).or_insert_with(new);
@@ -279,7 +279,7 @@ mod tests {
         let mut delivery = Delivery::after(state.notified[key]);
         assert_eq!(poll_texts(&state, &mut delivery, NOW), ["3"]);
         assert!(poll_texts(&state, &mut delivery, NOW).is_empty(), "one at a time");
-        assert!(!delivery.handle_answer(ExportResult::Accepted { rejected: 0 }, NOW));
+        assert!(!delivery.handle_result(ExportResult::Accepted { rejected: 0 }, NOW));
 
         apply(&mut state, 6, Command::Notified([(key.to_owned(), delivery.done())].into()));
         // Another leader resumes from there. Changing the event list keeps the progress.
@@ -289,14 +289,14 @@ mod tests {
             .map(|_| {
                 let now = delivery.poll_timeout().unwrap_or(NOW);
                 assert_eq!(poll_texts(&state, &mut delivery, now), ["5"]);
-                delivery.handle_answer(ExportResult::Later { after: None }, now)
+                delivery.handle_result(ExportResult::Later { after: None }, now)
             })
             .collect();
         assert_eq!(reported, [false, false, true, false]);
 
         let now = delivery.poll_timeout().unwrap();
         assert_eq!(poll_texts(&state, &mut delivery, now), ["5"]);
-        assert!(!delivery.handle_answer(ExportResult::Refused, now), "the failure was already reported");
+        assert!(!delivery.handle_result(ExportResult::Refused, now), "the failure was already reported");
 
         let now = delivery.poll_timeout().unwrap();
         assert_eq!(poll_texts(&state, &mut delivery, now).len(), 1, "the next event is still sent");
@@ -352,7 +352,7 @@ mod tests {
         let reported = [1, 1, 0, 1].into_iter().zip(2..).map(|(rejected, index)| {
             emit(&mut state, index, EventKind::NodeDead);
             assert_eq!(delivery.poll(&state, targets(&state.settings).next().unwrap(), NOW, NOW).len(), 1);
-            delivery.handle_answer(ExportResult::Accepted { rejected }, NOW)
+            delivery.handle_result(ExportResult::Accepted { rejected }, NOW)
         });
         assert_eq!(reported.collect::<Vec<_>>(), [true, false, false, true]);
     }
@@ -368,7 +368,7 @@ mod tests {
         emit(&mut state, 2, EventKind::NodeDead);
         let mut delivery = Delivery::after(state.notified["https://a.test/x"]);
         assert_eq!(poll_count(&state, &mut delivery, NOW), 1);
-        assert!(delivery.handle_answer(ExportResult::Refused, NOW));
+        assert!(delivery.handle_result(ExportResult::Refused, NOW));
         let again = delivery.poll_timeout().unwrap();
         assert_eq!((poll_count(&state, &mut delivery, again), delivery.poll_timeout()), (0, None));
         emit(&mut state, 3, EventKind::NodeDead);
@@ -382,8 +382,12 @@ mod tests {
         let mut losses = Losses::default();
         let mut reported_losses = |lost: u64, error: Option<&str>, minute: u64| {
             let now = NOW + Duration::from_secs(60 * minute);
-            let forwarded =
-                ExportStatus { to: "x".to_owned(), lost, fault: error.map(str::to_owned), ..Default::default() };
+            let forwarded = ExportStatus {
+                to: "x".to_owned(),
+                lost,
+                error_message: error.map(str::to_owned),
+                ..Default::default()
+            };
             let facts = HostFacts { forwarded: vec![forwarded], ..HostFacts::default() };
             inventory.record(NodeId(1), Observed { at: now, facts, ..Observed::default() }, now);
             let messages = losses.news(&state, &inventory, now).into_iter();

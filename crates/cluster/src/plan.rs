@@ -33,7 +33,7 @@ use orca_model::command::step::Step;
 use orca_model::id::{Generation, ReplicaId, ServiceName};
 use orca_model::report::waiting::Waiting;
 use orca_model::route::Tables;
-use orca_model::time::SET_MIN;
+use orca_model::time::CLOCK_STEP_MIN;
 
 use self::cause::Explain;
 use crate::view::View;
@@ -91,7 +91,7 @@ fn drained_replica(step: &Step) -> Option<ReplicaId> {
 impl Plan {
     fn update_clock(&mut self, view: View<'_>) {
         let clock = view.inventory.clock();
-        if Duration::from_millis(clock.ahead().abs_diff(view.state.clock_ahead)) >= SET_MIN {
+        if Duration::from_millis(clock.ahead().abs_diff(view.state.clock_ahead)) >= CLOCK_STEP_MIN {
             self.steps.push(Step::Clock { ahead: clock.ahead(), set: clock.set() });
         }
     }
@@ -108,12 +108,12 @@ impl Plan {
 
     fn update_nodes(&mut self, view: View<'_>) {
         for (id, node) in &view.state.nodes {
-            let is_reachable = view.inventory.heard(*id).is_some() && !view.inventory.is_silent(*id, view.now);
+            let is_reachable = view.inventory.heard(*id).is_some() && !view.inventory.is_unreachable(*id, view.now);
             if node.dead && is_reachable {
-                self.steps.push(Step::Revive { node: *id });
+                self.steps.push(Step::MarkNodeAlive { node: *id });
             }
             if !node.dead && view.is_lost(*id) {
-                self.steps.push(Step::Bury { node: *id });
+                self.steps.push(Step::MarkNodeDead { node: *id });
             }
         }
 

@@ -110,7 +110,7 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
     for (service, spec) in &services {
         if let Some(error) = check::service(spec).first() {
             let service = ServiceName::new(from.clone(), service.clone());
-            return Err(PreviewError::Invalid { service, fault: error.to_string() });
+            return Err(PreviewError::Invalid { service, error_message: error.to_string() });
         }
     }
 
@@ -175,7 +175,7 @@ impl Names<'_> {
                 spec.name
             ));
             // The port may have been derived from `expose`, which is cleared below.
-            if let Some((port, Transport::Tcp)) = spec.listens_on() {
+            if let Some((port, Transport::Tcp)) = spec.main_port() {
                 spec.port = Some(port);
             }
             spec.expose.clear();

@@ -268,7 +268,7 @@ impl Reconciler {
 
     /// Records the counters of the predecessor proxy.
     pub fn handle_legacy(&mut self, legacy: HandoverCounters, now: Timestamp) {
-        self.changed |= legacy.is_choosing != self.predecessor_chooses();
+        self.changed |= legacy.is_routing != self.predecessor_chooses();
         self.legacy = Some(legacy);
         self.reconcile(now);
     }
@@ -332,7 +332,7 @@ impl Reconciler {
 
     /// Whether the predecessor proxy may still route requests by its own tables.
     fn predecessor_chooses(&self) -> bool {
-        self.legacy.as_ref().is_some_and(|legacy| legacy.is_choosing)
+        self.legacy.as_ref().is_some_and(|legacy| legacy.is_routing)
     }
 
     /// How often to report although nothing has changed: more often while a replica drains, since the leader waits
@@ -375,7 +375,7 @@ impl Reconciler {
         self.secrets = Arc::new(desired.secrets.clone());
 
         for (id, desired_replica) in &desired.replicas {
-            let stage = match (&desired_replica.workload, desired_replica.duty) {
+            let stage = match (&desired_replica.workload, desired_replica.availability) {
                 // A replica in the checkpoint may be running, so discover its state before acting.
                 (Workload::Container(_), _) if is_first && !self.has_replica_list => Stage::Unknown,
                 (_, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => Stage::Pending,

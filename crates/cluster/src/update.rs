@@ -76,7 +76,7 @@ impl NodeView {
     pub fn new(node: &NodeStatus, update: Result<NodeUpdate, String>, status: &Status, before: &Status) -> NodeView {
         let rank = match node.role {
             NodeRole::Agent => Rank::Agent,
-            NodeRole::Server if node.leads => Rank::Leader,
+            NodeRole::Server if node.is_leader => Rank::Leader,
             NodeRole::Server => Rank::Follower,
         };
         let problem = match &update {
@@ -242,7 +242,7 @@ pub fn unavailability(node: &NodeStatus) -> Option<String> {
     let problem = match node.condition {
         NodeCondition::Alive if node.restarting => "it is restarting",
         NodeCondition::Alive => return None,
-        NodeCondition::Suspect | NodeCondition::Dead | NodeCondition::Unheard => "it does not report to the leader",
+        NodeCondition::Suspect | NodeCondition::Dead | NodeCondition::NotReported => "it does not report to the leader",
         NodeCondition::Unknown => "its status is unknown",
     };
     Some(problem.to_owned())
@@ -252,7 +252,7 @@ pub fn unavailability(node: &NodeStatus) -> Option<String> {
 fn regression(node: &NodeStatus, status: &Status, before: &Status) -> Option<String> {
     let earlier = before.nodes.iter().find(|earlier| earlier.id == node.id).and_then(|node| node.facts.as_ref());
     if let (Some(earlier), Some(facts)) = (earlier, &node.facts) {
-        if let (None, Some(error)) = (&earlier.fault, &facts.fault) {
+        if let (None, Some(error)) = (&earlier.error_message, &facts.error_message) {
             return Some(error.clone());
         }
         if matches!(earlier.containers, Engine::Ready { .. }) && !matches!(facts.containers, Engine::Ready { .. }) {

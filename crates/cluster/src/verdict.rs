@@ -177,7 +177,7 @@ fn settled(service: &ServiceStatus) -> Verdict {
 /// undoing it.
 fn scaled(revision: Revision, replicas: u32, service: &ServiceStatus) -> Verdict {
     let verdict = match rolled_out(revision, service) {
-        Verdict::RolledBack | Verdict::Overtaken if service.wanted == replicas => settled(service),
+        Verdict::RolledBack | Verdict::Overtaken if service.desired_replicas == replicas => settled(service),
         verdict => verdict,
     };
     if verdict == Verdict::Canary && service.ready < replicas { Verdict::Going } else { verdict }
@@ -232,7 +232,7 @@ pub(crate) mod tests {
             revision: Revision(revision),
             digest: None,
             strategy: Strategy::Rolling,
-            wanted: 1,
+            desired_replicas: 1,
             ready: 1,
             replicas: Vec::new(),
             routes: Vec::new(),
@@ -257,7 +257,7 @@ pub(crate) mod tests {
             from: Some(Revision(from)),
             started: Timestamp(0),
             back: false,
-            because: None,
+            reason: None,
             ready_timeout_secs: 120,
         }
     }
@@ -276,7 +276,7 @@ pub(crate) mod tests {
             failure: None,
             gap_ms: None,
             was_ready: false,
-            tally: TrafficBaseline::default(),
+            proxy_counters: TrafficBaseline::default(),
         }
     }
 
@@ -357,7 +357,7 @@ pub(crate) mod tests {
         let mut api = service("shop/api", 4, ServiceState::Running);
         api.last_receipt = Some(receipt(6, Outcome::RolledBack));
         assert_eq!(Awaited::Scaled(Revision(6), 3).verdict(Some(&api)), Verdict::RolledBack);
-        api.wanted = 3;
+        api.desired_replicas = 3;
         assert_eq!(Awaited::Scaled(Revision(6), 3).verdict(Some(&api)), Verdict::Done);
     }
 

@@ -48,7 +48,7 @@ impl View<'_> {
 
     /// Whether a node has been unreachable for so long that peers should not rely on its replicas.
     pub fn is_suspect(&self, node: NodeId) -> bool {
-        self.inventory.is_silent(node, self.now) && !self.is_cut_off()
+        self.inventory.is_unreachable(node, self.now) && !self.is_cut_off()
     }
 
     /// Whether a node has been unreachable for so long that its replicas should be rescheduled.
@@ -61,7 +61,7 @@ impl View<'_> {
     pub fn is_reached_by_peer(&self, node: NodeId) -> bool {
         self.state.nodes.keys().any(|peer| {
             self.inventory.link(*peer, node) == Some(&LinkStatus::Reachable)
-                && !self.inventory.is_silent(*peer, self.now)
+                && !self.inventory.is_unreachable(*peer, self.now)
         })
     }
 
@@ -86,9 +86,9 @@ impl View<'_> {
             return false;
         }
         let ready = self.state.placements_of(&placement.service).filter(|(id, other)| {
-            !self.inventory.is_silent(other.node, self.now) && self.serving_report(*id, other).is_some()
+            !self.inventory.is_unreachable(other.node, self.now) && self.serving_report(*id, other).is_some()
         });
-        let desired = self.state.services.get(&placement.service).map_or(0, |deployed| deployed.wanted());
+        let desired = self.state.services.get(&placement.service).map_or(0, |deployed| deployed.desired_replicas());
         ready.count() < desired as usize
     }
 
@@ -103,13 +103,15 @@ impl View<'_> {
     /// Whether a leaving node can be removed: it is empty, and is not a voter that the control plane relies on.
     pub fn may_go(&self, node: NodeId) -> bool {
         let State { nodes, placements, .. } = self.state;
-        let Some(record) = nodes.get(&node).filter(|record| record.duty == Availability::Leave) else { return false };
+        let Some(record) = nodes.get(&node).filter(|record| record.availability == Availability::Leave) else {
+            return false;
+        };
         let is_server = |node: &Node| node.role == NodeRole::Server;
         let is_needed = is_server(record)
             && (self.inventory.votes(node) != Some(false)
                 || nodes.values().filter(|node| is_server(node)).count() == 1);
         !is_needed
-            && self.state.kept_on(node).next().is_none()
+            && self.state.services_pinned_to(node).next().is_none()
             && placements.values().all(|placement| placement.node != node)
     }
 
@@ -121,7 +123,7 @@ impl View<'_> {
     }
 
     /// Whether every reachable node has acknowledged this generation. False if no node is reachable.
-    pub fn acknowledged_by_heard(&self, generation: Generation) -> bool {
+    pub fn acknowledged_by_reachable(&self, generation: Generation) -> bool {
         let mut nodes = self.serving_nodes().peekable();
         nodes.peek().is_some() && nodes.all(|node| self.has_acknowledged(node, generation))
     }
@@ -191,7 +193,7 @@ impl View<'_> {
     }
 
     /// The current counters of a service on every proxy that has reported.
-    pub fn tally(&self, service: &ServiceName) -> TrafficBaseline {
+    pub fn proxy_counters(&self, service: &ServiceName) -> TrafficBaseline {
         self.tally_of(|traffic| traffic.total(service))
     }
 
@@ -209,8 +211,13 @@ impl View<'_> {
 
     /// A service's traffic since this tally, which was taken at `at`. Each proxy that has run since then is counted
     /// separately. The result is exact unless one exited without a handover.
-    pub fn counted_since(&self, service: &ServiceName, tally: &TrafficBaseline, at: Timestamp) -> TrafficDelta {
-        self.difference(tally, at, |traffic| traffic.total(service))
+    pub fn counted_since(
+        &self,
+        service: &ServiceName,
+        proxy_counters: &TrafficBaseline,
+        at: Timestamp,
+    ) -> TrafficDelta {
+        self.difference(proxy_counters, at, |traffic| traffic.total(service))
     }
 
     /// A service's traffic since these reports, which were each node's newest at that time.
@@ -222,8 +229,9 @@ impl View<'_> {
     ) -> TrafficDelta {
         if self.has_counted_nothing(service, reports) {
             // In a large cluster, most services are idle most of the time.
-            let at_least =
-                reports.keys().any(|node| !self.state.is_witness(*node) && self.inventory.is_silent(*node, self.now));
+            let at_least = reports
+                .keys()
+                .any(|node| !self.state.is_witness(*node) && self.inventory.is_unreachable(*node, self.now));
             return TrafficDelta { at_least, ..TrafficDelta::default() };
         }
 
@@ -233,8 +241,9 @@ impl View<'_> {
             counted: traffic.total(service),
         };
 
-        let tally = TrafficBaseline(reports.iter().map(|(node, observed)| (*node, count(&observed.traffic))).collect());
-        self.counted_since(service, &tally, at)
+        let proxy_counters =
+            TrafficBaseline(reports.iter().map(|(node, observed)| (*node, count(&observed.traffic))).collect());
+        self.counted_since(service, &proxy_counters, at)
     }
 
     /// Whether the same proxies report now as in `reports`, and still share the service's counters with those reports.
@@ -263,16 +272,21 @@ impl View<'_> {
         &self,
         service: &ServiceName,
         template: Revision,
-        tally: &TrafficBaseline,
+        proxy_counters: &TrafficBaseline,
         at: Timestamp,
     ) -> TrafficDelta {
-        self.difference(tally, at, |traffic| traffic.of_template(service, template))
+        self.difference(proxy_counters, at, |traffic| traffic.of_template(service, template))
     }
 
-    fn difference(&self, tally: &TrafficBaseline, at: Timestamp, count: impl Fn(&Traffic) -> Counters) -> TrafficDelta {
+    fn difference(
+        &self,
+        proxy_counters: &TrafficBaseline,
+        at: Timestamp,
+        count: impl Fn(&Traffic) -> Counters,
+    ) -> TrafficDelta {
         let mut counted = TrafficDelta::default();
         for (node, observed) in self.inventory.all().filter(|(node, _)| !self.state.is_witness(*node)) {
-            let base = tally.0.get(&node);
+            let base = proxy_counters.0.get(&node);
             let proxy_processes = self.inventory.ended(node).chain([&observed.traffic]);
             for traffic in proxy_processes {
                 match base {
@@ -291,11 +305,11 @@ impl View<'_> {
                     None => counted.at_least = true,
                 }
             }
-            counted.at_least |= self.inventory.is_silent(node, self.now);
+            counted.at_least |= self.inventory.is_unreachable(node, self.now);
         }
 
         counted.at_least |=
-            tally.0.keys().any(|node| !self.state.is_witness(*node) && self.inventory.heard(*node).is_none());
+            proxy_counters.0.keys().any(|node| !self.state.is_witness(*node) && self.inventory.heard(*node).is_none());
         counted
     }
 
@@ -313,7 +327,7 @@ impl View<'_> {
         let nodes = self.workers();
         let serving = nodes.filter(|(id, node)| match node.dead {
             true => self.is_reporting_again(**id),
-            false => !self.inventory.is_silent(**id, self.now),
+            false => !self.inventory.is_unreachable(**id, self.now),
         });
         serving.map(|(id, _)| *id)
     }
@@ -321,7 +335,7 @@ impl View<'_> {
     /// Whether a dead node is reporting again. Its proxy may have kept serving with old tables, so it counts from its
     /// first report, before the state records its return.
     fn is_reporting_again(&self, node: NodeId) -> bool {
-        self.inventory.heard(node).is_some() && !self.inventory.is_silent(node, self.now)
+        self.inventory.heard(node).is_some() && !self.inventory.is_unreachable(node, self.now)
     }
 }
 
@@ -379,13 +393,13 @@ mod tests {
             query(View { state: &state, inventory: &self.inventory, sent: &sent, recent: &recent, now: self.now })
         }
 
-        fn tally(&self) -> (TrafficBaseline, Timestamp) {
-            self.with_view(|view| (view.tally(&web()), view.counted_at()))
+        fn proxy_counters(&self) -> (TrafficBaseline, Timestamp) {
+            self.with_view(|view| (view.proxy_counters(&web()), view.counted_at()))
         }
 
         /// The requests since the tally, and whether the count is exact.
-        fn since(&self, (tally, at): &(TrafficBaseline, Timestamp)) -> (u64, &'static str) {
-            let counted = self.with_view(|view| view.counted_since(&web(), tally, *at));
+        fn since(&self, (proxy_counters, at): &(TrafficBaseline, Timestamp)) -> (u64, &'static str) {
+            let counted = self.with_view(|view| view.counted_since(&web(), proxy_counters, *at));
             (counted.counters.requests, if counted.at_least { "at least" } else { "exactly" })
         }
     }
@@ -393,27 +407,27 @@ mod tests {
     #[test]
     fn a_count_is_exact_while_no_proxy_restarts() {
         let mut fixture = Fixture::new();
-        let before = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).tally();
+        let before = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).proxy_counters();
         assert_eq!(fixture.report(N1, 0, 150).report(N2, 0, 11).since(&before), (51, "exactly"));
     }
 
     #[test]
     fn a_proxy_restart_loses_no_reported_requests() {
         let mut fixture = Fixture::new();
-        let before = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).tally();
+        let before = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).proxy_counters();
         fixture.report(N1, 0, 150).wait(5);
         assert_eq!(fixture.report(N1, 8, 3).report(N2, 0, 20).since(&before), (50 + 3 + 10, "at least"));
         // The count is higher than before the restart, so no decrease reveals the restart.
         assert_eq!(fixture.report(N1, 8, 700).since(&before), (50 + 700 + 10, "at least"));
         assert_eq!(fixture.wait(1).report(N1, 11, 1).report(N2, 0, 20).since(&before), (50 + 700 + 1 + 10, "at least"));
         // Between two later moments nothing was restarted.
-        let later = fixture.tally();
+        let later = fixture.proxy_counters();
         assert_eq!(fixture.report(N1, 11, 5).since(&later), (4, "exactly"));
     }
 
     #[test]
     fn a_new_leader_counts_from_the_baseline_of_its_predecessor() {
-        let before = Fixture::new().report(N1, 0, 100).report(N2, 0, 10).wait(5).tally();
+        let before = Fixture::new().report(N1, 0, 100).report(N2, 0, 10).wait(5).proxy_counters();
         let mut fixture = Fixture::new();
         assert_eq!(fixture.wait(6).report(N1, 0, 130).report(N2, 0, 12).since(&before), (32, "exactly"));
         // The current leader never receives the counts of n1's proxy from before its restart.
@@ -427,7 +441,7 @@ mod tests {
     #[test]
     fn a_proxy_killed_during_a_handover_makes_the_count_a_lower_bound() {
         let mut fixture = Fixture::new();
-        let before = fixture.report_with_gaps(N1, 0, 100, 1).wait(5).tally();
+        let before = fixture.report_with_gaps(N1, 0, 100, 1).wait(5).proxy_counters();
         assert_eq!(fixture.report_with_gaps(N1, 0, 150, 1).since(&before), (50, "exactly"));
         assert_eq!(fixture.report_with_gaps(N1, 0, 170, 2).since(&before), (70, "at least"));
         // A successor reported its counts and then exited, losing them.
@@ -437,10 +451,10 @@ mod tests {
     #[test]
     fn requests_before_the_first_report_of_a_node_are_not_counted() {
         let mut fixture = Fixture::new();
-        let before = fixture.wait(5).report(N1, 0, 100).tally();
+        let before = fixture.wait(5).report(N1, 0, 100).proxy_counters();
         assert_eq!(fixture.report(N1, 0, 101).report(N2, 0, 9_000).since(&before), (1, "at least"));
         let mut fixture = Fixture::new();
-        let before = fixture.wait(5).report(N1, 0, 100).tally();
+        let before = fixture.wait(5).report(N1, 0, 100).proxy_counters();
         assert_eq!(fixture.report(N1, 0, 101).report(N2, 7, 20).since(&before), (21, "exactly"));
     }
 
@@ -448,7 +462,7 @@ mod tests {
     fn counting_from_reports_equals_counting_from_a_tally() {
         for scenario in ["nothing", "a request", "a restart", "a gap", "silence", "another node"] {
             let mut fixture = Fixture::new();
-            let (tally, at) = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).tally();
+            let (proxy_counters, at) = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).proxy_counters();
             let reports: BTreeMap<_, _> =
                 fixture.inventory.reports().map(|(node, observed)| (node, Arc::clone(observed))).collect();
             fixture.wait(1);
@@ -463,7 +477,7 @@ mod tests {
                 "another node" => _ = fixture.report(NodeId(3), 6, 1),
                 _ => {}
             }
-            let by_tally = fixture.with_view(|view| view.counted_since(&web(), &tally, at));
+            let by_tally = fixture.with_view(|view| view.counted_since(&web(), &proxy_counters, at));
             let by_reports = fixture.with_view(|view| view.counted_since_reports(&web(), &reports, at));
             assert_eq!(by_reports, by_tally, "{scenario}");
         }

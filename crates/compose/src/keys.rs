@@ -31,12 +31,12 @@ pub fn document() -> String {
             }
         }
 
-        for (Key { fate, ours: orca_key, remark, .. }, names) in rows {
-            let support_label = match fate {
+        for (Key { support, equivalent: orca_key, remark, .. }, names) in rows {
+            let support_label = match support {
                 KeySupport::Same => "same",
                 KeySupport::Renamed => "renamed",
                 KeySupport::Differs => "differs",
-                KeySupport::Needless => "not needed",
+                KeySupport::Unnecessary => "not needed",
                 KeySupport::Absent => "unsupported",
             };
             let orca_key = if orca_key.is_empty() { "–".to_owned() } else { format!("`{orca_key}`") };
@@ -49,7 +49,7 @@ pub fn document() -> String {
 }
 
 fn can_share_row(row: &Key, key: &Key) -> bool {
-    !key.remark.is_empty() && (row.fate, row.ours, row.remark) == (key.fate, key.ours, key.remark)
+    !key.remark.is_empty() && (row.support, row.equivalent, row.remark) == (key.support, key.equivalent, key.remark)
 }
 
 /// The heading of a section in docs/compose.md, and the prefix of its keys.

@@ -30,7 +30,7 @@ use orca_config::toml::{Problem, SourceFile};
 use orca_model::id::LABEL_LENGTH_MAX;
 use serde::Serialize;
 
-pub use self::reader::Weight;
+pub use self::reader::NoteSeverity;
 
 /// The file type of a project path, which determines how it is mounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum PathKind {
     /// A text file that is short enough to be included in the deploy request.
     File,
     /// Like `File`, and executable.
-    Program,
+    Executable,
     Directory,
     /// A file that is too large or not text, or a socket.
     Other,
@@ -104,7 +104,8 @@ pub enum SeedSource {
 /// A difference, an omission or a required manual step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Note {
-    pub weight: Weight,
+    #[serde(rename = "weight")]
+    pub severity: NoteSeverity,
     /// The path of the Compose key, such as `services.web.ports`.
     pub key: String,
     pub file: String,
@@ -114,7 +115,7 @@ pub struct Note {
 }
 
 /// Strips the byte order mark and normalizes line endings. Positions refer to the resulting text.
-pub fn plain(text: String) -> String {
+pub fn normalize_text(text: String) -> String {
     match text.strip_prefix('\u{feff}') {
         Some(rest) => rest.replace("\r\n", "\n"),
         None if text.contains('\r') => text.replace("\r\n", "\n"),

@@ -10,7 +10,7 @@ use crate::merge::{merge, normalize_service, remove_resets};
 use crate::problem::{ImportError, LoadedFile, SourceSpan, printable};
 use crate::variables::{Variables, assignments};
 use crate::yaml::{self, Entry, Node, Value};
-use crate::{Files, PathKind, plain};
+use crate::{Files, PathKind, normalize_text};
 
 /// The limit on a project's files and on the length of an `extends` chain, which may be cyclic.
 const FILES_MAX: usize = 64;
@@ -130,7 +130,7 @@ impl<'a> Loader<'a> {
 
     /// Parses a file, substitutes variables and normalizes its services for merging.
     fn parse_file(&mut self, source: SourceFile, directory: &str) -> Result<Node, ImportError> {
-        let text = plain(source.text);
+        let text = normalize_text(source.text);
         let file = self.register_file(SourceFile { text, ..source }, directory);
         if self.loaded_files.len() > FILES_MAX {
             let message = format!("this project has more than {FILES_MAX} files");

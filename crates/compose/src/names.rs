@@ -7,7 +7,7 @@ use orca_model::id::Label;
 use orca_model::spec::DottedAlias;
 
 use crate::problem::{SourceSpan, printable};
-use crate::reader::{Report, Weight};
+use crate::reader::{NoteSeverity, Report};
 use crate::yaml::{Entry, Node, Value};
 
 /// A name that the Compose file declares for a service.
@@ -42,7 +42,7 @@ pub fn aliases(services: &[&Entry], jobs: &BTreeSet<String>, report: &mut Report
         let reason = match normalize(&name, &key) {
             Ok(alias) if owners.get(&alias) == Some(&service) => continue,
             _ if jobs.contains(&service) => {
-                report.note(Weight::NotNeeded, &key, span, "no service connects to a job");
+                report.note(NoteSeverity::NotNeeded, &key, span, "no service connects to a job");
                 continue;
             }
             Ok(alias) if owners.contains_key(&alias) => "the name is already in use".to_owned(),
@@ -55,7 +55,7 @@ pub fn aliases(services: &[&Entry], jobs: &BTreeSet<String>, report: &mut Report
         };
         let text =
             format!("the alias `{}` is omitted: {reason}; use `{}` instead", printable(&name), crate::label(&service));
-        report.note(Weight::ToDo, &key, span, text);
+        report.note(NoteSeverity::ToDo, &key, span, text);
     }
 
     aliases

@@ -8,7 +8,7 @@ use orca_model::spec::check::EXPOSED_MAX;
 
 use crate::keys::Section;
 use crate::problem::{SourceSpan, printable};
-use crate::reader::{Fields, Report, Weight};
+use crate::reader::{Fields, NoteSeverity, Report};
 use crate::write::{Item, Table};
 use crate::yaml::{Node, Value};
 
@@ -173,7 +173,7 @@ pub fn convert(
     let internal_ports = read_internal_ports(fields, report);
     if context.is_job {
         if let Some(port) = published.first() {
-            report.note(Weight::ToDo, &key, port.span, "a job cannot have ports: it runs to completion");
+            report.note(NoteSeverity::ToDo, &key, port.span, "a job cannot have ports: it runs to completion");
         }
         return None;
     }
@@ -181,7 +181,7 @@ pub fn convert(
     if context.has_host_network
         && let Some(port) = std::mem::take(&mut published).first()
     {
-        report.note(Weight::NotNeeded, &key, port.span, "Compose also ignores it on the host's network");
+        report.note(NoteSeverity::NotNeeded, &key, port.span, "Compose also ignores it on the host's network");
     }
 
     let well_known = image_port(context.image);
@@ -232,7 +232,7 @@ pub fn convert(
             table.set_with_comment("domain", Item::text(domain), comment);
             let text = "HTTP is routed through Orca's proxy by domain: `domain` is set to a local name; \
                      replace it with your own";
-            report.note(Weight::Changed, &key, first.span, text);
+            report.note(NoteSeverity::Changed, &key, first.span, text);
         }
         ([domain], _) => table.set("domain", Item::text(domain)),
         (domains, _) => table.set("domains", Item::texts(domains.iter().cloned())),
@@ -242,14 +242,14 @@ pub fn convert(
         if matches!(port.host, Some(443)) || port.container == 443 || port.container == 8443 {
             let text = "Orca's proxy terminates HTTPS and obtains the certificates: remove TLS from this \
                      service's configuration";
-            report.note(Weight::ToDo, &key, port.span, text);
+            report.note(NoteSeverity::ToDo, &key, port.span, text);
         } else {
             let text = format!(
                 "port {} is exposed directly; if it also serves HTTP, move it from `expose` to `port_routes`, \
                      protect it with a firewall, or use `orca proxy {} {}`",
                 port.container, context.name, port.container
             );
-            report.note(Weight::Changed, &key, port.span, text);
+            report.note(NoteSeverity::Changed, &key, port.span, text);
             exposed.push(port);
         }
     }
@@ -292,7 +292,7 @@ fn report_unexposed(
                 printable(address),
                 service
             );
-            report.note(Weight::ToDo, key, port.span, text);
+            report.note(NoteSeverity::ToDo, key, port.span, text);
             continue;
         }
 
@@ -304,7 +304,7 @@ fn report_unexposed(
         } else {
             format!("published only on localhost, so it is not exposed; to connect: {proxy}")
         };
-        report.note(Weight::Changed, key, port.span, text);
+        report.note(NoteSeverity::Changed, key, port.span, text);
     }
 }
 
@@ -328,7 +328,7 @@ fn exposures(ports: &[&PublishedPort], key: &str, report: &mut Report) -> Vec<St
         if count + range.len() > EXPOSED_MAX {
             let text =
                 format!("{entry} is not exposed: a service can expose {EXPOSED_MAX} ports; use the host's network");
-            report.note(Weight::ToDo, key, first.span, text);
+            report.note(NoteSeverity::ToDo, key, first.span, text);
         } else if !entries.contains(&entry) {
             count += range.len();
             entries.push(entry);
@@ -355,7 +355,7 @@ fn read_internal_ports(fields: &mut Fields<'_>, report: &mut Report) -> Vec<u16>
         }
         if ports.len() == 2 {
             let text = "a service has one `port`; the other services of its project reach all of its ports by name";
-            report.note(Weight::Changed, &key, span, text);
+            report.note(NoteSeverity::Changed, &key, span, text);
         }
     }
 

@@ -9,7 +9,7 @@ use crate::load::Loader;
 use crate::ports::{image_port, infer_ports, is_web};
 use crate::problem::{SourceSpan, line, printable, problem};
 use crate::proxy::Proxy;
-use crate::reader::{Fields, Report, Weight};
+use crate::reader::{Fields, NoteSeverity, Report};
 use crate::secret::{Secrets, can_keep_env_file};
 use crate::service::{Converter, Variable};
 use crate::variables::{Variables, assignments};
@@ -38,7 +38,7 @@ pub fn import(request: Request, files: &dyn Files) -> Result<Imported, Vec<Probl
     let converted = convert(&root, &variables, files, &loaded_files, &profiles, &request.default_name, &mut report);
     for (name, span) in &variables.missing {
         let text = format!("`${{{name}}}` is not set, so it is empty: set it in `.env`, and import again");
-        report.note(Weight::ToDo, name, *span, text);
+        report.note(NoteSeverity::ToDo, name, *span, text);
     }
 
     if !report.errors.is_empty() {
@@ -48,11 +48,11 @@ pub fn import(request: Request, files: &dyn Files) -> Result<Imported, Vec<Probl
     }
 
     let mut pending_notes = report.notes;
-    pending_notes.sort_by_key(|note| note.weight);
+    pending_notes.sort_by_key(|note| note.severity);
     let notes = pending_notes.into_iter().map(|note| {
         let source = loaded_files.get(note.span.file).map(|loaded| &loaded.source);
         Note {
-            weight: note.weight,
+            severity: note.severity,
             key: note.key,
             file: source.map(|source| source.name.clone()).unwrap_or_default(),
             line: source.map_or(1, |source| line(&source.text, note.span.start)),
@@ -160,7 +160,7 @@ fn convert(
 
     let Converter { mounts, secrets, report, .. } = converter;
     for (key, span) in &mounts.unused {
-        report.note(Weight::NotNeeded, key, *span, "no service uses it");
+        report.note(NoteSeverity::NotNeeded, key, *span, "no service uses it");
     }
 
     report_manual_steps(root, &mounts, report);
@@ -192,7 +192,7 @@ fn report_manual_steps(root: &Node, mounts: &Mounts<'_>, report: &mut Report) {
              once: `orca deploy -f FILE`",
             volumes.join(", ")
         );
-        report.note(Weight::ToDo, "volumes", top_level_span(root, "volumes"), text);
+        report.note(NoteSeverity::ToDo, "volumes", top_level_span(root, "volumes"), text);
     }
 
     if !mounts.allowances.is_empty() {
@@ -201,7 +201,7 @@ fn report_manual_steps(root: &Node, mounts: &Mounts<'_>, report: &mut Report) {
             "deploying requires the admin role and this setting under `[policy]` in cluster.toml: \
                  `allow_host = {allowances}`"
         );
-        report.note(Weight::ToDo, "services", top_level_span(root, "services"), text);
+        report.note(NoteSeverity::ToDo, "services", top_level_span(root, "services"), text);
     }
 }
 
@@ -237,7 +237,7 @@ fn read_networks(top_level: &mut Fields<'_>, report: &mut Report) {
     let Some(entry) = top_level.take("networks") else { return };
     let key = top_level.key("networks");
     let reason = Section::File.key("networks").map_or("", |key| key.remark);
-    report.note(Weight::NotNeeded, &key, entry.key_span, reason);
+    report.note(NoteSeverity::NotNeeded, &key, entry.key_span, reason);
 
     let Some(networks) = entry.node.map() else { return report.expected(&entry.node, "a mapping") };
     for Entry { key: name, node, .. } in networks {
@@ -285,7 +285,7 @@ fn select_services<'a>(top_level: &mut Fields<'a>, profiles: &[String], report: 
                 names.join(", "),
                 names[0]
             );
-            report.note(Weight::ToDo, &format!("services.{}", service.key), service.key_span, text);
+            report.note(NoteSeverity::ToDo, &format!("services.{}", service.key), service.key_span, text);
         }
     }
 
@@ -317,7 +317,7 @@ fn find_jobs(services: &[&Entry], values: &[String], report: &mut Report) -> BTr
         if !is_needed && is_one_shot(service) && jobs.insert(service.key.clone()) {
             let text = "this is a job, because it has a command, no ports and is not restarted. It runs once after each \
                         change, for at most an hour; to keep it running, set `restart: always`";
-            report.note(Weight::Changed, &format!("services.{}", service.key), service.key_span, text);
+            report.note(NoteSeverity::Changed, &format!("services.{}", service.key), service.key_span, text);
         }
     }
 
@@ -435,7 +435,7 @@ fn read_environment(
         if text.is_none() && node.value == Value::Null {
             let note =
                 format!("`{}` is omitted: it takes its value from your shell, where it is not set", printable(key));
-            report.note(Weight::ToDo, &format!("services.{name}.environment.{key}"), *key_span, note);
+            report.note(NoteSeverity::ToDo, &format!("services.{name}.environment.{key}"), *key_span, note);
         }
 
         order += 1;

@@ -9,7 +9,7 @@ use crate::yaml::{Entry, Node, Text, Value};
 /// How much a note matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Weight {
+pub enum NoteSeverity {
     /// A setting is not imported, or a manual step is required.
     ToDo,
     /// The importer made a decision, or the behaviour differs from Compose.
@@ -21,7 +21,7 @@ pub enum Weight {
 /// A note whose span has not been resolved to a file name and line yet.
 #[derive(Debug, Clone)]
 pub struct PendingNote {
-    pub weight: Weight,
+    pub severity: NoteSeverity,
     /// The key as a path: `services.web.ports`.
     pub key: String,
     pub span: SourceSpan,
@@ -36,10 +36,10 @@ pub struct Report {
 }
 
 impl Report {
-    pub fn note(&mut self, weight: Weight, key: &str, span: SourceSpan, text: impl Into<String>) {
+    pub fn note(&mut self, severity: NoteSeverity, key: &str, span: SourceSpan, text: impl Into<String>) {
         let text = text.into();
         if !self.notes.iter().any(|other| other.key == key && other.text == text) {
-            self.notes.push(PendingNote { weight, key: key.to_owned(), span, text });
+            self.notes.push(PendingNote { severity, key: key.to_owned(), span, text });
         }
     }
 
@@ -176,11 +176,11 @@ impl<'a> Fields<'a> {
                 continue;
             }
 
-            let weight = match key.fate {
-                KeySupport::Needless => Weight::NotNeeded,
-                KeySupport::Same | KeySupport::Renamed | KeySupport::Differs | KeySupport::Absent => Weight::ToDo,
+            let severity = match key.support {
+                KeySupport::Unnecessary => NoteSeverity::NotNeeded,
+                KeySupport::Same | KeySupport::Renamed | KeySupport::Differs | KeySupport::Absent => NoteSeverity::ToDo,
             };
-            report.note(weight, &self.key(name), *key_span, key.remark);
+            report.note(severity, &self.key(name), *key_span, key.remark);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::keys::Section;
 use crate::load::{format_path, join};
 use crate::problem::{SourceSpan, printable};
 use crate::proxy::{self, Proxy, Route};
-use crate::reader::{Fields, Report, Weight};
+use crate::reader::{Fields, NoteSeverity, Report};
 use crate::secret::{Secrets, can_keep_env_file};
 use crate::variables::assignments;
 use crate::volumes::Mounts;
@@ -71,7 +71,7 @@ impl Converter<'_> {
 
         if orca_name != name {
             self.report.note(
-                Weight::Changed,
+                NoteSeverity::Changed,
                 &path,
                 span,
                 format!("renamed to `{orca_name}`: other services must use that name"),
@@ -121,7 +121,7 @@ impl Converter<'_> {
         if is_job {
             for key in table.retain(|key| !SERVICE_ONLY_KEYS.contains(&key)) {
                 let text = format!("a job cannot have `{key}`: it runs to completion");
-                self.report.note(Weight::Changed, &path, span, text);
+                self.report.note(NoteSeverity::Changed, &path, span, text);
             }
         }
 
@@ -136,13 +136,13 @@ impl Converter<'_> {
                 "its route is not imported, because {reason}. To publish it, set `domain` in service.toml, and \
                  restrict it with `basic_auth` or `allow`"
             );
-            self.report.note(Weight::ToDo, key, span, text);
+            self.report.note(NoteSeverity::ToDo, key, span, text);
             Route::default()
         });
 
         for name in &route.omitted {
             let text = format!("the middleware `{name}` is omitted: see the keys `headers`, `compress` and `max_body`");
-            self.report.note(Weight::ToDo, key, span, text);
+            self.report.note(NoteSeverity::ToDo, key, span, text);
         }
         route
     }
@@ -169,7 +169,12 @@ impl Converter<'_> {
             let build = self.convert_build(entry, &fields.key("build"), name);
             table.tables.push(("build", false, build));
             if image.is_some() {
-                self.report.note(Weight::NotNeeded, &fields.key("image"), span, "Orca names the images that it builds");
+                self.report.note(
+                    NoteSeverity::NotNeeded,
+                    &fields.key("image"),
+                    span,
+                    "Orca names the images that it builds",
+                );
             }
             return Some(image.unwrap_or_default());
         }
@@ -179,7 +184,7 @@ impl Converter<'_> {
         } else if let Some(provider) = fields.take("provider") {
             let remark = Section::Service.key("provider").map_or("", |key| key.remark);
             self.report.note(
-                Weight::ToDo,
+                NoteSeverity::ToDo,
                 &fields.key("provider"),
                 provider.key_span,
                 format!("not imported: {remark}"),
@@ -243,11 +248,13 @@ impl Converter<'_> {
             let path = join(directory, &path);
             if self.mounts.files.kind(&path) == PathKind::Missing {
                 let display_path = printable(&path);
-                let (weight, text) = match is_required {
-                    true => (Weight::ToDo, format!("{display_path} does not exist yet; `orca deploy` reads it")),
-                    false => (Weight::Changed, format!("{display_path} is skipped: it is optional and does not exist")),
+                let (severity, text) = match is_required {
+                    true => (NoteSeverity::ToDo, format!("{display_path} does not exist yet; `orca deploy` reads it")),
+                    false => {
+                        (NoteSeverity::Changed, format!("{display_path} is skipped: it is optional and does not exist"))
+                    }
                 };
-                self.report.note(weight, key, item.span, text);
+                self.report.note(severity, key, item.span, text);
                 if !is_required {
                     continue;
                 }
@@ -264,7 +271,7 @@ impl Converter<'_> {
                          use syntax that only Compose reads",
                     printable(&path)
                 );
-                self.report.note(Weight::Changed, key, item.span, text);
+                self.report.note(NoteSeverity::Changed, key, item.span, text);
             }
         }
 

@@ -5,7 +5,7 @@ mod syntax;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_config::env_file::holds_secrets;
+use orca_config::env_file::contains_secrets;
 use orca_config::toml::Kind;
 use orca_model::spec::device::Device;
 use orca_model::spec::host::{Unmountable, mountable};
@@ -16,7 +16,7 @@ use self::syntax::{Mount, MountKind, parse_long_syntax, parse_mode, parse_short_
 use crate::keys::Section;
 use crate::load::{format_path, join};
 use crate::problem::{LoadedFile, SourceSpan, printable};
-use crate::reader::{Fields, Report, Weight};
+use crate::reader::{Fields, NoteSeverity, Report};
 use crate::secret::Secrets;
 use crate::write::{Item, Table};
 use crate::yaml::{Entry, Node, Part, Text, Value};
@@ -121,7 +121,12 @@ impl Mounts<'_> {
 
         if let Some(driver) = driver.filter(|driver| driver != "local") {
             let remark = Section::Volume.key("driver").map_or("", |key| key.remark);
-            report.note(Weight::ToDo, &fields.key("driver"), node.span, format!("`{}`: {remark}", printable(&driver)));
+            report.note(
+                NoteSeverity::ToDo,
+                &fields.key("driver"),
+                node.span,
+                format!("`{}`: {remark}", printable(&driver)),
+            );
         }
 
         let mut storage = Storage::Volume { docker };
@@ -132,7 +137,7 @@ impl Mounts<'_> {
                 storage = Storage::Host(option("device"));
             } else {
                 let text = "not imported: mount this storage on the host, and specify its directory with `host`";
-                report.note(Weight::ToDo, &fields.key("driver_opts"), options.key_span, text);
+                report.note(NoteSeverity::ToDo, &fields.key("driver_opts"), options.key_span, text);
             }
         }
 
@@ -181,7 +186,7 @@ impl Mounts<'_> {
                 (None, None, None) => {
                     if external {
                         let remark = Section::Config.key("external").map_or("", |key| key.remark);
-                        report.note(Weight::ToDo, &format!("{path}.external"), node.span, remark);
+                        report.note(NoteSeverity::ToDo, &format!("{path}.external"), node.span, remark);
                     } else {
                         report.error(node.span, Kind::Missing, "this config has no `file` and no `content`", None);
                     }
@@ -235,7 +240,7 @@ impl Mounts<'_> {
         match self.files.kind(path) {
             PathKind::Missing => has_file_extension(path),
             PathKind::Directory => false,
-            PathKind::File | PathKind::Program | PathKind::Other => true,
+            PathKind::File | PathKind::Executable | PathKind::Other => true,
         }
     }
 
@@ -299,7 +304,7 @@ impl Mounts<'_> {
         let Some(name) = name else {
             let orca_name = crate::label(&format!("{}{}", service.name, target.replace(['/', '.'], "-")));
             let text = format!("this anonymous volume is now named `{orca_name}`, and keeps its data across deploys");
-            service.report.note(Weight::Changed, service.key, service.span, text);
+            service.report.note(NoteSeverity::Changed, service.key, service.span, text);
             return service.mount(("name", orca_name), "", target, read_only);
         };
 
@@ -323,7 +328,7 @@ impl Mounts<'_> {
 
         if !separate_subpath.is_empty() {
             let text = format!("this `subpath` is the separate volume `{orca_name}`");
-            service.report.note(Weight::Changed, service.key, service.span, text);
+            service.report.note(NoteSeverity::Changed, service.key, service.span, text);
         }
 
         let seed = SeedSource::Docker { name: docker, subpath: separate_subpath.to_owned() };
@@ -356,15 +361,15 @@ impl Mounts<'_> {
             }
             PathKind::Missing => {
                 let text = format!("{} does not exist yet; `orca deploy` reads it", printable(&path));
-                service.report.note(Weight::ToDo, service.key, service.span, text);
+                service.report.note(NoteSeverity::ToDo, service.key, service.span, text);
             }
-            PathKind::File | PathKind::Program | PathKind::Directory => {}
+            PathKind::File | PathKind::Executable | PathKind::Directory => {}
         }
 
         if !read_only {
             let text = "this file is mounted read-only: if the container modifies it, mount its \
                      directory with `host`, or use a volume";
-            service.report.note(Weight::Changed, service.key, service.span, text);
+            service.report.note(NoteSeverity::Changed, service.key, service.span, text);
         }
 
         self.add_file(&path, target, service);
@@ -388,14 +393,14 @@ impl Mounts<'_> {
                          the image contains, remove the mount",
                     );
                 }
-                service.report.note(Weight::Changed, service.key, service.span, text);
+                service.report.note(NoteSeverity::Changed, service.key, service.span, text);
                 service.mount(("name", name), subpath, target, read_only);
             }
             Placement::Embedded(names) => {
                 let text = format!(
                     "the files in {display_path} are part of the deploy, and read-only; other writes there are lost on restart"
                 );
-                service.report.note(Weight::Changed, service.key, service.span, text);
+                service.report.note(NoteSeverity::Changed, service.key, service.span, text);
                 for name in names {
                     self.add_file(&join(path, &name), join(&target, &name), service);
                 }
@@ -403,17 +408,17 @@ impl Mounts<'_> {
                 service.table.push("tmpfs", target);
             }
             Placement::ReadOnly => {
-                let (name, weight, changes) = match self.files.fingerprint(path) {
+                let (name, severity, changes) = match self.files.fingerprint(path) {
                     Some(digest) => {
                         let changes = "each change creates another, and `orca volume rm` deletes old ones";
-                        (format!("{}-{digest}", volume_name(path)), Weight::Changed, changes)
+                        (format!("{}-{digest}", volume_name(path)), NoteSeverity::Changed, changes)
                     }
-                    None => (volume_name(path), Weight::ToDo, "it is too large for later changes to be uploaded"),
+                    None => (volume_name(path), NoteSeverity::ToDo, "it is too large for later changes to be uploaded"),
                 };
                 let text = format!(
                     "{display_path} is copied to the read-only volume `{name}`, on one node; {changes}. It is empty in a preview"
                 );
-                service.report.note(weight, service.key, service.span, text);
+                service.report.note(severity, service.key, service.span, text);
                 self.record_seed(&name, path, false);
                 service.mount(("name", name), "", target, true);
             }
@@ -433,7 +438,7 @@ impl Mounts<'_> {
     fn add_file(&self, path: &str, target: String, service: &mut ServiceContext<'_>) {
         let mut file = Table::default();
         file.set("path", Item::text(target));
-        match self.files.read(path).ok().filter(|source| holds_secrets(&source.text)) {
+        match self.files.read(path).ok().filter(|source| contains_secrets(&source.text)) {
             Some(source) => {
                 let name = format!("FILE_{}", path.to_uppercase());
                 file.set("content", Item::text(service.secrets.reference(&name, Some(&source.text), service.name)));
@@ -441,7 +446,7 @@ impl Mounts<'_> {
             None => file.set("source", Item::text(format_path(path))),
         }
 
-        if self.files.kind(path) == PathKind::Program {
+        if self.files.kind(path) == PathKind::Executable {
             file.set("mode", Item::text("0755"));
         }
 
@@ -460,7 +465,7 @@ impl Mounts<'_> {
         if DOCKER_SOCKETS.contains(&host.as_str()) && service.table.lines.iter().all(|line| line.key != "docker_socket")
         {
             let text = "the Docker socket gives this container root access to its node, even if it is read-only";
-            service.report.note(Weight::Changed, service.key, service.span, text);
+            service.report.note(NoteSeverity::Changed, service.key, service.span, text);
             service.table.set("docker_socket", Item::text(target));
             self.allowances.insert("docker-socket".to_owned());
             return;
@@ -475,7 +480,7 @@ impl Mounts<'_> {
         let is_protected = mountable(&host, read_only) == Err(Unmountable::Writable);
         if is_protected {
             service.report.note(
-                Weight::Changed,
+                NoteSeverity::Changed,
                 service.key,
                 service.span,
                 format!("{} is mounted read-only", printable(&host)),
@@ -486,7 +491,7 @@ impl Mounts<'_> {
         if !["/etc/", "/run/", "/var/run/", "/dev/", "/proc/", "/sys/"].iter().any(|common| host.starts_with(common)) {
             let text = "a host directory exists on only one node: with several nodes, set `[service.placement] \
                  node = \"…\"`, or use a named volume and copy the data";
-            service.report.note(Weight::Changed, service.key, service.span, text);
+            service.report.note(NoteSeverity::Changed, service.key, service.span, text);
             if create_path {
                 service.table.push("create_paths", target.clone());
             }
@@ -573,7 +578,7 @@ impl ServiceContext<'_> {
         if !subpath.is_empty() {
             volume.set("subpath", Item::text(subpath));
             self.report.note(
-                Weight::Changed,
+                NoteSeverity::Changed,
                 self.key,
                 self.span,
                 "mounting a part of a volume needs Docker 26 or newer",

@@ -39,7 +39,7 @@ pub enum KeySupport {
     /// The closest equivalent behaves differently.
     Differs,
     /// The key can be omitted without losing anything.
-    Needless,
+    Unnecessary,
     /// Orca does not support the feature.
     Absent,
 }
@@ -48,9 +48,9 @@ pub enum KeySupport {
 #[derive(Debug, Clone, Copy)]
 pub struct Key {
     pub name: &'static str,
-    pub fate: KeySupport,
+    pub support: KeySupport,
     /// The equivalent key in service.toml, if there is one.
-    pub ours: &'static str,
+    pub equivalent: &'static str,
     /// The difference in behaviour, or the reason and a workaround for an unsupported key.
     pub remark: &'static str,
     /// The replacement to suggest when the key appears in a service.toml, if the remark is not sufficient.
@@ -64,36 +64,36 @@ impl Key {
 
     /// The hint for this key when it appears in a service.toml and the reader does not accept it.
     pub fn hint(&self) -> Option<String> {
-        match (self.hint, self.fate) {
+        match (self.hint, self.support) {
             (Some(hint), _) => Some(hint.to_owned()),
-            (None, KeySupport::Needless | KeySupport::Absent) => Some(format!("remove it: {}", self.remark)),
+            (None, KeySupport::Unnecessary | KeySupport::Absent) => Some(format!("remove it: {}", self.remark)),
             (None, KeySupport::Same | KeySupport::Renamed | KeySupport::Differs) => None,
         }
     }
 }
 
 const fn same(name: &'static str) -> Key {
-    Key { name, fate: KeySupport::Same, ours: name, remark: "", hint: None }
+    Key { name, support: KeySupport::Same, equivalent: name, remark: "", hint: None }
 }
 
 const fn same_with_remark(name: &'static str, remark: &'static str) -> Key {
-    Key { name, fate: KeySupport::Same, ours: name, remark, hint: None }
+    Key { name, support: KeySupport::Same, equivalent: name, remark, hint: None }
 }
 
-const fn renamed(name: &'static str, ours: &'static str, remark: &'static str) -> Key {
-    Key { name, fate: KeySupport::Renamed, ours, remark, hint: None }
+const fn renamed(name: &'static str, equivalent: &'static str, remark: &'static str) -> Key {
+    Key { name, support: KeySupport::Renamed, equivalent, remark, hint: None }
 }
 
-const fn differs(name: &'static str, ours: &'static str, remark: &'static str) -> Key {
-    Key { name, fate: KeySupport::Differs, ours, remark, hint: None }
+const fn differs(name: &'static str, equivalent: &'static str, remark: &'static str) -> Key {
+    Key { name, support: KeySupport::Differs, equivalent, remark, hint: None }
 }
 
-const fn needless(name: &'static str, remark: &'static str) -> Key {
-    Key { name, fate: KeySupport::Needless, ours: "", remark, hint: None }
+const fn unnecessary(name: &'static str, remark: &'static str) -> Key {
+    Key { name, support: KeySupport::Unnecessary, equivalent: "", remark, hint: None }
 }
 
 const fn absent(name: &'static str, remark: &'static str) -> Key {
-    Key { name, fate: KeySupport::Absent, ours: "", remark, hint: None }
+    Key { name, support: KeySupport::Absent, equivalent: "", remark, hint: None }
 }
 
 const fn unsupported_build_key(name: &'static str) -> Key {
@@ -208,7 +208,7 @@ const SURGE_HINT: &str = "set `max_surge`, the number of extra replicas during a
 const HOST_HINT: &str = "use `name = \"data\"` for a volume, or `host = \"/srv/data\"` for a host directory";
 
 const FILE: &[Key] = &[
-    needless("version", "Compose also ignores it"),
+    unnecessary("version", "Compose also ignores it"),
     renamed("name", "project", "defaults to the directory name")
         .with_hint("set `project = \"…\"` to name the project; the `name` of a service belongs under `[[service]]`"),
     renamed("services", "[[service]]", "or `[[job]]` if other services wait for it to complete")
@@ -239,8 +239,8 @@ const INCLUDE: &[Key] = &[
 ];
 
 const SERVICE: &[Key] = &[
-    needless("annotations", NO_LABELS),
-    needless("attach", "`orca logs NAME` shows the output of any service"),
+    unnecessary("annotations", NO_LABELS),
+    unnecessary("attach", "`orca logs NAME` shows the output of any service"),
     absent("blkio_config", "disk I/O cannot be limited per service; limit it on the host"),
     same_with_remark("build", "the image is built on a node, and `image` is ignored"),
     same_with_remark(
@@ -323,7 +323,7 @@ const SERVICE: &[Key] = &[
         "only `host`, which requires the admin role and `[policy] allow_host` in cluster.toml",
     )
     .with_hint(NETWORK_HINT),
-    needless("networks", ONE_NETWORK),
+    unnecessary("networks", ONE_NETWORK),
     absent("oom_kill_disable", MEMORY_ONLY),
     absent("oom_score_adj", MEMORY_ONLY),
     absent("pid", DOCKER_DEFAULT),
@@ -362,14 +362,14 @@ const SERVICE: &[Key] = &[
     ),
     absent("security_opt", DOCKER_DEFAULT),
     same("shm_size"),
-    needless("stdin_open", NO_TERMINAL),
+    unnecessary("stdin_open", NO_TERMINAL),
     renamed("stop_grace_period", "deploy.stop_grace_secs", "")
         .with_hint("set `stop_grace_secs = 10` in `[service.deploy]`"),
     same("stop_signal"),
     absent("storage_opt", "the size of a container's writable layer cannot be limited"),
     same_with_remark("sysctls", "each requires the admin role and `[policy] allow_host` in cluster.toml"),
     same("tmpfs"),
-    needless("tty", NO_TERMINAL),
+    unnecessary("tty", NO_TERMINAL),
     same("ulimits"),
     absent("use_api_socket", "mount /var/run/docker.sock instead, which becomes `docker_socket`"),
     same("user"),
@@ -411,7 +411,7 @@ const PROBE: &[Key] = &[
         "set `ready_timeout_secs` in `[service.deploy]` if startup takes more than 120 s; \
          `initial_delay_secs` delays the first probe",
     ),
-    needless("start_interval", "`interval_secs` also applies during startup"),
+    unnecessary("start_interval", "`interval_secs` also applies during startup"),
     differs("disable", "readiness", "becomes `tcp = true`, which overrides the image's HEALTHCHECK")
         .with_hint("use `tcp = true` in `[service.readiness]` to override the image's HEALTHCHECK"),
 ];
@@ -430,8 +430,8 @@ const PORT: &[Key] = &[
     differs("host_ip", "", "a port on a specific address is not exposed"),
     renamed("protocol", "expose", ""),
     renamed("app_protocol", "", "`http` marks the port as HTTP"),
-    needless("mode", "every node forwards connections to any replica"),
-    needless("name", "ports have no names"),
+    unnecessary("mode", "every node forwards connections to any replica"),
+    unnecessary("name", "ports have no names"),
 ];
 
 const MOUNT: &[Key] = &[
@@ -440,8 +440,8 @@ const MOUNT: &[Key] = &[
     renamed("source", "name", "`host` for a host directory, `source` for a project file").with_hint(HOST_HINT),
     renamed("target", "path", "").with_hint("set `path = \"/data\"`, the mount point in the container"),
     same("read_only"),
-    needless("consistency", "it has no effect on Linux"),
-    needless("bind", "a host directory is mounted without options"),
+    unnecessary("consistency", "it has no effect on Linux"),
+    unnecessary("bind", "a host directory is mounted without options"),
     differs("volume", "subpath", "parts that do not overlap become separate volumes; `nocopy` is ignored")
         .with_hint("remove it, and write `subpath` beside `name`"),
     renamed("tmpfs", "tmpfs", "`size` and `mode`").with_hint("use the service's `tmpfs` key instead of a volume"),
@@ -465,13 +465,13 @@ const FILE_MOUNT: &[Key] = &[
 const SERVICE_NETWORK: &[Key] = &[
     renamed("aliases", "aliases", "an alias is a DNS name, and is unique in its project"),
     absent("driver_opts", ADDRESSES),
-    needless("gw_priority", ONE_NETWORK),
+    unnecessary("gw_priority", ONE_NETWORK),
     absent("interface_name", ADDRESSES),
     absent("ipv4_address", ADDRESSES),
     absent("ipv6_address", ADDRESSES),
     absent("link_local_ips", ADDRESSES),
     absent("mac_address", ADDRESSES),
-    needless("priority", ONE_NETWORK),
+    unnecessary("priority", ONE_NETWORK),
 ];
 
 /// Listed individually so that a misspelled key is detected.
@@ -505,16 +505,16 @@ const BUILD: &[Key] = &[
 ];
 
 const DEPLOY: &[Key] = &[
-    needless("endpoint_mode", "Orca's proxy distributes requests and connections"),
-    needless("labels", NO_LABELS),
+    unnecessary("endpoint_mode", "Orca's proxy distributes requests and connections"),
+    unnecessary("labels", NO_LABELS),
     differs("mode", "replicas", "`global` is not supported; set `replicas` to the number of nodes")
         .with_hint("remove it, and set `replicas = 3` directly under `[[service]]`"),
     renamed("placement", "placement", "").with_hint("move it to `[service.placement]`"),
     same("replicas").with_hint("move it to the service: set `replicas = 3` directly under `[[service]]`"),
     renamed("resources", "resources", "").with_hint("set `memory` and `cpu` in `[service.resources]`"),
     differs("restart_policy", "", RESTARTS).with_hint(RESTART_HINT),
-    needless("rollback_config", UPDATES),
-    needless("update_config", UPDATES).with_hint(SURGE_HINT),
+    unnecessary("rollback_config", UPDATES),
+    unnecessary("update_config", UPDATES).with_hint(SURGE_HINT),
 ];
 
 const RESOURCES: &[Key] = &[
@@ -553,9 +553,9 @@ const PLACEMENT: &[Key] = &[
 
 const RESTART_POLICY: &[Key] = &[
     differs("condition", "", RESTARTS),
-    needless("delay", "the first restart is immediate; later ones have increasing delays"),
+    unnecessary("delay", "the first restart is immediate; later ones have increasing delays"),
     differs("max_attempts", "retries", "applies only to jobs; a service is restarted indefinitely"),
-    needless("window", "a replica counts as started once it is ready"),
+    unnecessary("window", "a replica counts as started once it is ready"),
 ];
 
 const VOLUME: &[Key] = &[
@@ -565,21 +565,21 @@ const VOLUME: &[Key] = &[
     differs("external", "name", NEW_VOLUME).with_hint(
         "remove it: Orca creates a volume on first use; services of a project share it by using the same `name`",
     ),
-    needless("labels", NO_LABELS),
+    unnecessary("labels", NO_LABELS),
     differs("name", "name", NEW_VOLUME),
 ];
 
 const NETWORK: &[Key] = &[
-    needless("attachable", ONE_NETWORK),
-    needless("driver", ONE_NETWORK),
-    needless("driver_opts", ONE_NETWORK),
-    needless("enable_ipv4", ONE_NETWORK),
-    needless("enable_ipv6", ONE_NETWORK),
+    unnecessary("attachable", ONE_NETWORK),
+    unnecessary("driver", ONE_NETWORK),
+    unnecessary("driver_opts", ONE_NETWORK),
+    unnecessary("enable_ipv4", ONE_NETWORK),
+    unnecessary("enable_ipv6", ONE_NETWORK),
     absent("external", OTHER_PROJECT),
     absent("internal", "containers can always connect to the internet; block this with a firewall on the host"),
     absent("ipam", ADDRESSES),
-    needless("labels", NO_LABELS),
-    needless("name", ONE_NETWORK),
+    unnecessary("labels", NO_LABELS),
+    unnecessary("name", ONE_NETWORK),
 ];
 
 const CONFIG: &[Key] = &[
@@ -587,8 +587,8 @@ const CONFIG: &[Key] = &[
     same("content"),
     renamed("environment", "content", "the value of the variable"),
     absent("external", "external configs are not supported; put the text in `content`, or specify a file in `source`"),
-    needless("labels", NO_LABELS),
-    needless("name", "a file is identified by its path"),
+    unnecessary("labels", NO_LABELS),
+    unnecessary("name", "a file is identified by its path"),
     absent("template_driver", "only `${secrets.NAME}` is substituted"),
 ];
 
@@ -598,7 +598,7 @@ const SECRET: &[Key] = &[
     renamed("external", "content", "`${secrets.NAME}`; set its value with `orca secrets set`"),
     absent("driver", "the cluster stores secrets itself; use `orca secrets set NAME`"),
     absent("driver_opts", "the cluster stores secrets itself; use `orca secrets set NAME`"),
-    needless("labels", NO_LABELS),
+    unnecessary("labels", NO_LABELS),
     differs("name", "content", "the secret is named after its key"),
     absent("template_driver", "secret values are not templated"),
 ];
@@ -614,9 +614,9 @@ pub(crate) const LEGACY_SERVICE: &[Key] = &[
 
 /// The keys of `deploy.update_config`. The importer skips that mapping; the TOML reader has hints for them.
 pub(crate) const UPDATE_CONFIG: &[Key] = &[
-    needless("delay", "the next replica is replaced as soon as the previous one is ready"),
-    needless("failure_action", "a failed deploy is rolled back"),
-    needless("max_failure_ratio", "a failed deploy is rolled back"),
+    unnecessary("delay", "the next replica is replaced as soon as the previous one is ready"),
+    unnecessary("failure_action", "a failed deploy is rolled back"),
+    unnecessary("max_failure_ratio", "a failed deploy is rolled back"),
     differs("monitor", "deploy.min_healthy_secs", "")
         .with_hint("set `min_healthy_secs = 5`, the time for which a new revision must stay healthy"),
     differs("order", "deploy.strategy", "").with_hint(
@@ -626,4 +626,5 @@ pub(crate) const UPDATE_CONFIG: &[Key] = &[
 ];
 
 /// Stands for every key that starts with `x-`.
-pub(crate) const EXTENSION: Key = needless("x-", "TOML has no anchors or extension fields; start a comment with `#`");
+pub(crate) const EXTENSION: Key =
+    unnecessary("x-", "TOML has no anchors or extension fields; start a comment with `#`");

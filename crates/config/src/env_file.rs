@@ -92,7 +92,7 @@ pub fn is_secret(name: &str, value: &str) -> bool {
 }
 
 /// Whether the text contains a private key or a variable that looks like a secret.
-pub fn holds_secrets(text: &str) -> bool {
+pub fn contains_secrets(text: &str) -> bool {
     // Line by line: a file with a multi-line value is accepted, as in earlier releases.
     let lines: Result<Vec<_>, _> = text.lines().map(assignments).collect();
     let variables = lines.unwrap_or_default().concat();

@@ -245,7 +245,7 @@ mod tests {
     fn a_service_that_a_file_cannot_express_gets_a_warning() {
         let mut project =
             parse("[[service]]\nname = \"a\"\nimage = \"b\"\nport = 80\ndomain = \"a.test\"\nroutes = [\"/a/*\"]\n");
-        project.services.values_mut().next().unwrap().routes.insert(Route::everything_of("b.test"));
+        project.services.values_mut().next().unwrap().routes.insert(Route::all_paths_of("b.test"));
         let text = Export::new(&project, "a").text;
         assert!(text.starts_with("# Warning: `a` has settings that a file cannot express"), "{text}");
     }

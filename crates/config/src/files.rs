@@ -46,7 +46,7 @@ pub struct LoadedConfig {
 #[derive(Debug, Clone, Copy)]
 pub struct ReadOptions<'a> {
     /// Nothing outside this directory is opened, whatever the files name.
-    pub within: Option<&'a Path>,
+    pub root: Option<&'a Path>,
     /// Describes content that is not a module, with a hint for fixing it.
     pub not_a_module: fn(&[u8]) -> Option<(&'static str, &'static str)>,
 }
@@ -86,7 +86,7 @@ pub fn unreadable(path: &Path, error: &io::Error) -> ConfigLoadError {
 }
 
 /// Finds the directory's own service file, one in each directory below `services`, and the cluster's settings.
-pub fn in_directory(directory: &Path) -> Result<ConfigPaths, ConfigLoadError> {
+pub fn find_in_directory(directory: &Path) -> Result<ConfigPaths, ConfigLoadError> {
     let cluster_file = join_path(directory, CLUSTER_FILE);
     let service_file = join_path(directory, SERVICE_FILE);
 
@@ -144,7 +144,7 @@ pub fn read(paths: &ConfigPaths, options: ReadOptions<'_>) -> Result<LoadedConfi
     }
 
     let mut problems: Vec<(Problem, Arc<str>)> = Vec::new();
-    let projects = match toml::projects(&files, &|file, path| options.beside(file, path)) {
+    let projects = match toml::projects(&files, &|file, path| options.read_referenced_file(file, path)) {
         Ok(projects) => projects,
         Err(file_problems) => {
             problems.extend(with_source_text(file_problems, &files.iter().map(|(file, _)| file).collect::<Vec<_>>()));
@@ -167,7 +167,7 @@ pub fn read(paths: &ConfigPaths, options: ReadOptions<'_>) -> Result<LoadedConfi
     };
 
     if !problems.is_empty() {
-        return Err(ConfigLoadError { message: counted(&problems), problems, ..ConfigLoadError::default() });
+        return Err(ConfigLoadError { message: summarize_problems(&problems), problems, ..ConfigLoadError::default() });
     }
 
     let sources = files.into_iter().map(|(file, _)| file).collect();
@@ -199,7 +199,7 @@ fn with_source_text(problems: Vec<Problem>, files: &[&SourceFile]) -> Vec<(Probl
 }
 
 /// Summarizes the problems, as in `3 problems in 2 files`.
-pub fn counted(problems: &[(Problem, Arc<str>)]) -> String {
+pub fn summarize_problems(problems: &[(Problem, Arc<str>)]) -> String {
     let number = problems.len();
     let files: std::collections::BTreeSet<&str> = problems.iter().map(|(problem, _)| problem.file.as_str()).collect();
     let location = match files.len() {
@@ -212,7 +212,7 @@ pub fn counted(problems: &[(Problem, Arc<str>)]) -> String {
 
 impl ReadOptions<'_> {
     fn open(&self, path: &Path) -> io::Result<fs::File> {
-        if let Some(root) = self.within
+        if let Some(root) = self.root
             && !fs::canonicalize(path)?.starts_with(fs::canonicalize(root)?)
         {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "it is outside the repository"));
@@ -228,7 +228,7 @@ impl ReadOptions<'_> {
     }
 
     /// The text of a file that a service file names.
-    pub fn beside(&self, file: &SourceFile, path: &str) -> Result<String, FileReadError> {
+    pub fn read_referenced_file(&self, file: &SourceFile, path: &str) -> Result<String, FileReadError> {
         match self.text(&Path::new(&file.name).parent().unwrap_or(Path::new(".")).join(path)) {
             Ok(text) if text.len() > FILE_BYTES_MAX => {
                 Err(FileReadError::Failed(format!("it is larger than {FILE_BYTES_MAX} bytes")))
@@ -330,8 +330,8 @@ mod tests {
         }
 
         fs::write(directory.path().join(SERVICE_FILE), text).unwrap();
-        let options = ReadOptions { within: None, not_a_module: |_| None };
-        let loaded = read(&in_directory(directory.path()).unwrap(), options).unwrap();
+        let options = ReadOptions { root: None, not_a_module: |_| None };
+        let loaded = read(&find_in_directory(directory.path()).unwrap(), options).unwrap();
         let digests = loaded.projects[0].services.values().map(|service| service.source.module_digest().unwrap());
         let contents: Vec<&[u8]> = digests.map(|digest| loaded.modules[digest].as_slice()).collect();
         assert_eq!(contents.concat(), b"onetwoone");
@@ -348,8 +348,8 @@ mod tests {
             fs::write(directory.join(SERVICE_FILE), text).unwrap();
         }
 
-        let options = ReadOptions { within: Some(root.path()), not_a_module: |_| None };
-        let error = read(&in_directory(root.path()).unwrap(), options).map(drop).unwrap_err();
+        let options = ReadOptions { root: Some(root.path()), not_a_module: |_| None };
+        let error = read(&find_in_directory(root.path()).unwrap(), options).map(drop).unwrap_err();
 
         let message = error.problems.last().map_or(&error.message, |(problem, _)| &problem.message);
         assert!(message.contains("the limit of 32 MiB"), "{message}");
@@ -382,7 +382,7 @@ mod tests {
     fn read_with_env_file(root: &Path, options: ReadOptions<'_>, path: &str) -> Result<LoadedConfig, ConfigLoadError> {
         let text = format!("[[service]]\nname = \"web\"\nimage = \"a\"\nenv_file = \"{path}\"\n");
         fs::write(root.join("services/shop/service.toml"), text).unwrap();
-        read(&in_directory(root).unwrap(), options)
+        read(&find_in_directory(root).unwrap(), options)
     }
 
     #[test]
@@ -394,7 +394,7 @@ mod tests {
         std::os::unix::fs::symlink(tree.path().join("outside.env"), root.join("services/shop/link.env")).unwrap();
         fs::write(root.join("inside.env"), "COLOUR=red\n").unwrap();
         let outside = tree.path().join("outside.env");
-        let options = ReadOptions { within: Some(&root), not_a_module: |_| None };
+        let options = ReadOptions { root: Some(&root), not_a_module: |_| None };
         assert_eq!(read_with_env_file(&root, options, "../../inside.env").unwrap().projects.len(), 1);
 
         for path in ["../../../outside.env", "link.env", &outside.display().to_string()] {
@@ -404,7 +404,7 @@ mod tests {
 
         let module = "[[service]]\nname = \"web\"\nmodule = \"../../../outside.env\"\n";
         fs::write(root.join("services/shop/service.toml"), module).unwrap();
-        let error = read(&in_directory(&root).unwrap(), options).unwrap_err();
+        let error = read(&find_in_directory(&root).unwrap(), options).unwrap_err();
         assert!(error.why[0].contains("outside the repository"), "{error:?}");
     }
 }

@@ -232,7 +232,7 @@ pub fn request(prompt: &str, draft: &Draft) -> String {
 }
 
 /// Extracts the file from a response: its first code block, or else the whole text.
-pub fn file_in(response: &str) -> String {
+pub fn extract_file(response: &str) -> String {
     let inner = response.split_once("```").map(|(_, after)| after.split_once("```").map_or(after, |(inner, _)| inner));
     let inner = inner.map(|inner| inner.split_once('\n').map_or(inner, |(_, file)| file));
     inner.unwrap_or(response).trim().to_owned() + "\n"
@@ -494,9 +494,9 @@ mod tests {
 
     #[test]
     fn a_file_is_extracted_from_a_model_response() {
-        assert_eq!(file_in("Here it is:\n```toml\na = 1\n```\nEnjoy."), "a = 1\n");
-        assert_eq!(file_in("a = 1"), "a = 1\n");
-        assert_eq!(file_in("```a = 1"), "a = 1\n");
+        assert_eq!(extract_file("Here it is:\n```toml\na = 1\n```\nEnjoy."), "a = 1\n");
+        assert_eq!(extract_file("a = 1"), "a = 1\n");
+        assert_eq!(extract_file("```a = 1"), "a = 1\n");
     }
 
     proptest::proptest! {

@@ -124,9 +124,10 @@ pub fn projects(files: &[(SourceFile, Label)], read_file: FileReader<'_>) -> Res
                             format!("`{route}` is already routed to `{owner}` ({location})"),
                             "give one of them another domain or path",
                         ),
-                        Claim::Port(port) => {
-                            (format!("`{port}` is already exposed by `{owner}` ({location})"), Exposure::ELSEWHERE)
-                        }
+                        Claim::Port(port) => (
+                            format!("`{port}` is already exposed by `{owner}` ({location})"),
+                            Exposure::PORT_CONFLICT_HINT,
+                        ),
                     };
                     file_problems.push(report.problem(span, Kind::Conflict, &message, Some(hint)));
                 }
@@ -284,7 +285,7 @@ fn read_drafts(root: &mut Table<'_>) -> Vec<ServiceDraft> {
 fn check_together(report: &Report<'_>, drafts: &[ServiceDraft]) {
     let named: Vec<&ServiceDraft> = drafts.iter().filter(|draft| draft.name == NameState::Valid).collect();
     let services: Vec<&Service> = named.iter().map(|draft| &draft.service).collect();
-    for (index, mut error) in check::together(&services) {
+    for (index, mut error) in check::service_relations(&services) {
         match error.at.steps() {
             // The reference may be to a service whose name is missing.
             [KeySegment::Key(key), KeySegment::Key(_)]

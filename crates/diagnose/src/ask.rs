@@ -12,7 +12,7 @@ mod suspect;
 
 use std::collections::BTreeSet;
 
-use orca_model::diagnosis::answer::{Answer, Cause, Confidence};
+use orca_model::diagnosis::ask::{AskResult, Cause, Confidence};
 use orca_model::diagnosis::health::CheckOutcome;
 use orca_model::id::ServiceName;
 
@@ -28,12 +28,12 @@ const EVIDENCE_OF_CAUSE_MAX: usize = 6;
 const LOGS_MAX: usize = 5;
 
 /// Answers a question from the given facts.
-pub fn ask(facts: &Facts, text: &str) -> Answer {
+pub fn ask(facts: &Facts, text: &str) -> AskResult {
     let question = Question::read(text, facts);
     let targets = question.targets(facts);
     let suspects = suspects(facts, &question, &targets);
 
-    let mut answer = Answer {
+    let mut answer = AskResult {
         at: facts.now,
         summary: summary(facts, &question, &suspects),
         services: targets.iter().cloned().collect(),

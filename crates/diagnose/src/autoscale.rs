@@ -9,7 +9,7 @@ use orca_model::state::Deployed;
 /// `None` if the service has a fixed count.
 pub fn status(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<AutoscaleStatus> {
     let settings = deployed.spec().autoscale.as_deref()?;
-    let desired = deployed.wanted();
+    let desired = deployed.desired_replicas();
     let evaluation = view.inventory.evaluation(name).filter(|_| desired > 0);
     Some(AutoscaleStatus {
         min: settings.min,

@@ -172,7 +172,7 @@ fn servers(state: &State, inventory: &Inventory, now: Timestamp) -> Option<Findi
     const ADD_SERVER: &str = "add a server: `orca token create --join` prints the command for the new machine";
     let is_server = |(_, node): &(&NodeId, &Node)| node.role == NodeRole::Server;
     let servers: Vec<(&NodeId, &Node)> = state.nodes.iter().filter(is_server).collect();
-    let is_unreachable = |(id, node): &&(&NodeId, &Node)| node.dead || inventory.is_silent(**id, now);
+    let is_unreachable = |(id, node): &&(&NodeId, &Node)| node.dead || inventory.is_unreachable(**id, now);
     let unreachable: Vec<&str> = servers.iter().filter(is_unreachable).map(|(_, node)| node.name.as_str()).collect();
     let voters = voters_wanted(servers.len());
     let spare = voters.div_ceil(2).saturating_sub(1);
@@ -210,19 +210,19 @@ pub(crate) fn node(
     now: Timestamp,
 ) -> Vec<Finding> {
     let subject = format!("node {}", record.name);
-    let Some(observed) = inventory.observed(id).filter(|_| !inventory.is_silent(id, now)) else {
+    let Some(observed) = inventory.observed(id).filter(|_| !inventory.is_unreachable(id, now)) else {
         return vec![Finding::unknown(subject, "not checked, because it does not report")];
     };
 
     let free = observed.facts.disk_available;
-    let checkpoint = observed.facts.fault.iter().map(|error| {
+    let checkpoint = observed.facts.error_message.iter().map(|error| {
         let message = format!(
             "it cannot save its instructions to disk; running services are not affected, but nothing new starts: \
              {error}"
         );
         Finding::bad(format!("{subject} ledger"), message, "free space there, or correct the permissions there")
     });
-    let unwritten = observed.facts.unwritten.iter().map(|file| {
+    let write_errors = observed.facts.write_errors.iter().map(|file| {
         let message = format!("it cannot write {file}; replicas serve without it");
         Finding::bad(format!("{subject} files"), message, "free space there, or correct the permissions there")
     });
@@ -247,13 +247,13 @@ pub(crate) fn node(
     let exports =
         observed.facts.forwarded.iter().map(|collector| log_export(format!("{subject} log lines"), collector));
 
-    let findings = findings.into_iter().chain(checkpoint).chain(unwritten).chain(names).chain(connects).chain(ports);
+    let findings = findings.into_iter().chain(checkpoint).chain(write_errors).chain(names).chain(connects).chain(ports);
     findings.chain(exports).collect()
 }
 
 /// The status of a node's export to a log collector.
 fn log_export(subject: String, collector: &ExportStatus) -> Finding {
-    let ExportStatus { to, acknowledged, lost, held: buffered, fault: error } = collector;
+    let ExportStatus { to, acknowledged, lost, queued: buffered, error_message: error } = collector;
     let lost = match lost {
         0 => String::new(),
         lost => format!("; {lost} were lost since Orca was started there"),

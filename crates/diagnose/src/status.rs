@@ -54,8 +54,8 @@ pub fn nodes(view: View<'_>) -> Vec<NodeStatus> {
 fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
     let condition = match (node.dead, view.inventory.heard(id)) {
         (true, _) => NodeCondition::Dead,
-        (false, None) => NodeCondition::Unheard,
-        (false, Some(_)) if view.inventory.is_silent(id, view.now) => NodeCondition::Suspect,
+        (false, None) => NodeCondition::NotReported,
+        (false, Some(_)) if view.inventory.is_unreachable(id, view.now) => NodeCondition::Suspect,
         (false, Some(_)) => NodeCondition::Alive,
     };
     let replicas = view.state.placements.values().filter(|placement| placement.node == id).count();
@@ -77,17 +77,17 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
         address: node.address.clone(),
         role: node.role,
         witness: node.witness,
-        duty: node.duty,
+        availability: node.availability,
         votes: view.inventory.votes(id).unwrap_or(false),
         // The leader fills this in.
-        leads: false,
+        is_leader: false,
         condition,
         // A server that has just started also waits for the nodes that it has never heard from.
         restarting: !node.dead && view.inventory.is_restarting(id) && view.inventory.contact(id).is_some(),
         cut_off: why::is_cut_from_leader(view, id),
-        last_heard: view.inventory.contact(id).map(|at| view.inventory.clock().at(at)),
+        last_contact_at: view.inventory.contact(id).map(|at| view.inventory.clock().at(at)),
         replicas: u32::try_from(replicas).unwrap_or(u32::MAX),
-        keeps: view.state.kept_on(id).cloned().collect(),
+        pinned_services: view.state.services_pinned_to(id).cloned().collect(),
         cluster_version: view.state.version,
         facts,
         paths: paths(view, network),
@@ -106,7 +106,7 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
     let replicas: Vec<ReplicaStatus> =
         view.state.placements_of(name).map(|(id, placement)| replica(view, id, placement)).collect();
     let has_unreachable_node = view.state.placements_of(name).any(|(_, placement)| {
-        placement.state == PlacementState::Serve && view.inventory.is_silent(placement.node, view.now)
+        placement.state == PlacementState::Serve && view.inventory.is_unreachable(placement.node, view.now)
     });
     let ready = replicas.iter().filter(|replica| !replica.leaving && replica.phase == Phase::Ready).count();
     let ready = u32::try_from(ready).unwrap_or(u32::MAX);
@@ -116,9 +116,9 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         from: rollout.from,
         started: view.inventory.clock().at(rollout.started),
         back: rollout.direction != Direction::Forward,
-        because: match &rollout.direction {
+        reason: match &rollout.direction {
             Direction::Forward => None,
-            Direction::Back { why } => Some(why.cause.clone()),
+            Direction::Back { reason: why } => Some(why.cause.clone()),
         },
         ready_timeout_secs: spec.deploy.ready_timeout.as_secs(),
     });
@@ -137,7 +137,7 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         strategy: if view.state.has_exclusive_data(name) { Strategy::Recreate } else { spec.deploy.strategy },
         pinned_by: volume::pinned_by(view.state, name, deployed),
         outdated_secrets: view.state.outdated_secrets(name).into_iter().collect(),
-        wanted: deployed.wanted(),
+        desired_replicas: deployed.desired_replicas(),
         autoscale: autoscale::status(view, name, deployed),
         ready,
         routes: spec.routes.iter().map(ToString::to_string).collect(),
@@ -149,7 +149,7 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         waiting: waiting.to_vec(),
         why: why::why(view, name, waiting),
         recent: view.recent.get(name).cloned().unwrap_or_default(),
-        last_receipt: deployed.receipts.back().map(Receipt::told),
+        last_receipt: deployed.receipts.back().map(Receipt::without_counters),
         replicas,
     }
 }
@@ -161,7 +161,7 @@ fn replica(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placeme
 
     // The node no longer reports, or has not yet reported to this leader.
     let is_dead = view.state.nodes.get(&placement.node).is_none_or(|node| node.dead);
-    let is_unreachable = view.inventory.is_silent(placement.node, view.now);
+    let is_unreachable = view.inventory.is_unreachable(placement.node, view.now);
     let is_unknown = is_dead || is_unreachable || view.inventory.heard(placement.node).is_none();
 
     let mut in_flight = InFlight::default();
@@ -191,7 +191,7 @@ fn replica(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placeme
         last_exit: report
             .and_then(|report| report.last_exit.clone())
             .map(|exit| Exit { at: wall_time(exit.at), ..exit }),
-        trouble: report.and_then(|report| report.trouble.clone()).map(|error| ReplicaError {
+        current_error: report.and_then(|report| report.current_error.clone()).map(|error| ReplicaError {
             at: wall_time(error.at),
             retry_at: error.retry_at.map(wall_time),
             ..error
@@ -200,7 +200,7 @@ fn replica(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placeme
         in_flight,
         pulled: report.and_then(|report| report.pulled),
         pulling: report.filter(|_| !is_unknown).and_then(|report| report.pulling),
-        unasked: report.and_then(|report| report.unasked.clone()),
+        registry_error: report.and_then(|report| report.registry_error.clone()),
         ready_after_ms: report.and_then(|report| report.ready_after_ms),
         once: matches!(placement.state, PlacementState::Once { .. }),
     }
@@ -208,10 +208,10 @@ fn replica(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placeme
 
 /// Whether a replica's only problem is a readiness probe that has not passed yet and is within its timeout.
 fn is_starting(replica: &ReplicaStatus, ready_timeout: Duration) -> bool {
-    let ReplicaStatus { phase: Phase::Starting, failures: 0, trouble: Some(trouble), .. } = replica else {
+    let ReplicaStatus { phase: Phase::Starting, failures: 0, current_error: Some(current_error), .. } = replica else {
         return false;
     };
-    match trouble.cause {
+    match current_error.cause {
         Cause::ProbeFailing { purpose: ProbeKind::Readiness, for_ms, .. } => {
             Duration::from_millis(for_ms) < ready_timeout
         }
@@ -226,7 +226,7 @@ fn state(
     waiting: &[Waiting],
     has_unreachable_node: bool,
 ) -> ServiceState {
-    let desired = deployed.wanted();
+    let desired = deployed.desired_replicas();
     if deployed.removal.is_some() {
         return ServiceState::Removing;
     }
@@ -257,12 +257,11 @@ fn state(
         serving.clone().any(|replica| replica.failures >= CRASH_LOOP_AFTER && replica.phase != Phase::Ready);
     let ready_timeout = deployed.target_record().spec.deploy.ready_timeout;
     let has_errors = serving.clone().any(|replica| {
-        replica.trouble.is_some() && replica.phase != Phase::Ready && !is_starting(replica, ready_timeout)
+        replica.current_error.is_some() && replica.phase != Phase::Ready && !is_starting(replica, ready_timeout)
     });
-    let is_stuck = waiting
-        .iter()
-        .any(|reason| matches!(reason, Waiting::ForRoom { .. } | Waiting::ForNode { .. } | Waiting::ForVolume { .. }))
-        || deployed.is_unreleased();
+    let is_stuck = waiting.iter().any(|reason| {
+        matches!(reason, Waiting::ForCapacity { .. } | Waiting::ForNode { .. } | Waiting::ForVolume { .. })
+    }) || deployed.is_unreleased();
 
     match (is_crash_looping, has_errors || is_stuck || has_unreachable_node, ready) {
         (true, _, _) => ServiceState::CrashLooping,

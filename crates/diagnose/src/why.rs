@@ -23,7 +23,7 @@ use std::time::Duration;
 use orca_cluster::plan::schedule::Capacity;
 use orca_cluster::view::View;
 use orca_model::autoscale::ScalingConstraint;
-use orca_model::diagnosis::{Code, Diagnosis, phase_word};
+use orca_model::diagnosis::{Code, Diagnosis, phase_label};
 use orca_model::id::{Generation, NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::{Cause, ExitReason, Phase, ProbeFailure, ReplicaReport};
 use orca_model::report::traffic::{ResponseDefect, ResponseDefects};
@@ -146,7 +146,7 @@ fn in_maintenance(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> 
 
 /// The service is scaled to zero.
 fn scaled_to_zero(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
-    let is_scaled_to_zero = deployed.wanted() == 0 && !deployed.stopped && deployed.removal.is_none();
+    let is_scaled_to_zero = deployed.desired_replicas() == 0 && !deployed.stopped && deployed.removal.is_none();
     (is_scaled_to_zero && deployed.spec().job.is_none()).then(|| {
         let cause = "it is scaled to 0 replicas, so nothing serves its requests";
         Diagnosis::new(Code::Stopped, cause, format!("orca scale {name} 1"))
@@ -155,10 +155,10 @@ fn scaled_to_zero(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> 
 
 /// The load needs more replicas than the service may or can have.
 fn autoscale_limited(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
-    let settings = deployed.spec().autoscale.as_deref().filter(|_| deployed.wanted() > 0)?;
+    let settings = deployed.spec().autoscale.as_deref().filter(|_| deployed.desired_replicas() > 0)?;
     let evaluation = view.inventory.evaluation(name)?;
 
-    let cause = format!("it serves, but {}", autoscale::reason(settings, deployed.wanted(), evaluation));
+    let cause = format!("it serves, but {}", autoscale::reason(settings, deployed.desired_replicas(), evaluation));
     match evaluation.constraint? {
         ScalingConstraint::Max => {
             Some(Diagnosis::new(Code::AutoscaleLimited, cause, "raise `max` or the target in [service.autoscale]"))
@@ -176,8 +176,9 @@ fn autoscale_limited(view: View<'_>, name: &ServiceName, deployed: &Deployed) ->
 /// A replica on a drained node that waits for placement elsewhere, if the service has all its replicas.
 fn replica_on_drained_node(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<(ReplicaId, NodeId)> {
     let serving = || view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
-    let is_drained = |node: &NodeId| view.state.nodes.get(node).is_some_and(|node| node.duty != Availability::Serve);
-    let is_complete = deployed.rollout.is_none() && serving().count() >= deployed.wanted() as usize;
+    let is_drained =
+        |node: &NodeId| view.state.nodes.get(node).is_some_and(|node| node.availability != Availability::Serve);
+    let is_complete = deployed.rollout.is_none() && serving().count() >= deployed.desired_replicas() as usize;
     let mut replicas = serving().map(|(id, placement)| (id, placement.node)).filter(|_| is_complete);
     replicas.find(|(_, node)| is_drained(node))
 }
@@ -185,7 +186,7 @@ fn replica_on_drained_node(view: View<'_>, name: &ServiceName, deployed: &Deploy
 /// The service is serving, but a replica cannot be moved off its node.
 fn undrainable(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &[Waiting]) -> Option<Diagnosis> {
     let refused = waiting.iter().find_map(|reason| {
-        let Waiting::ForRoom { refused } = reason else { return None };
+        let Waiting::ForCapacity { refused } = reason else { return None };
         Some(refused)
     })?;
     let (id, from) = replica_on_drained_node(view, name, deployed)?;
@@ -217,7 +218,7 @@ fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Opt
         }
         let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
         // The last report of an unreachable node may be stale.
-        if view.inventory.is_silent(placement.node, view.now) {
+        if view.inventory.is_unreachable(placement.node, view.now) {
             diagnoses.push((9, node_unreachable(view, placement.node, id)));
         } else if let Some(report) = view.inventory.replica(placement.node, id) {
             diagnoses.extend(replica(view, name, spec, id, report).map(|diagnosis| (severity(report), diagnosis)));
@@ -252,7 +253,7 @@ fn stuck_draining(view: View<'_>, id: ReplicaId, since: Generation, at: Timestam
     let mut nodes = view.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(node, _)| *node);
     let mut diagnosis = nodes.find_map(|node| {
         let observed = view.inventory.observed(node)?;
-        if observed.acknowledged.1 >= since || view.inventory.is_silent(node, view.now) {
+        if observed.acknowledged.1 >= since || view.inventory.is_unreachable(node, view.now) {
             return None;
         }
         instruction_not_applied(view, node, at)
@@ -271,13 +272,13 @@ fn stuck_stopping(
     placement: &Placement,
     erase: bool,
 ) -> Option<Diagnosis> {
-    if view.inventory.is_silent(placement.node, view.now) {
+    if view.inventory.is_unreachable(placement.node, view.now) {
         return Some(node_unreachable(view, placement.node, id));
     }
 
     let report = view.inventory.replica(placement.node, id);
     if let Some(report) = report
-        && let Some(error) = &report.trouble
+        && let Some(error) = &report.current_error
         // Errors from before the stop instruction do not prevent the stop.
         && report.phase == Phase::Stopping
         && error.at >= report.since
@@ -307,7 +308,7 @@ fn stuck_stopping(
 
     // The time of the instruction is not stored, so only a fault reported by the node distinguishes this from a short
     // delay.
-    let error = view.inventory.observed(placement.node)?.facts.fault.as_ref()?;
+    let error = view.inventory.observed(placement.node)?.facts.error_message.as_ref()?;
     let diagnosis = checkpoint_error(view, placement.node, error);
     Some(Diagnosis {
         cause: format!("{id} should stop, but its node has not applied this instruction: {}", diagnosis.cause),
@@ -318,7 +319,7 @@ fn stuck_stopping(
 /// A reachable node still follows its previous instructions after enough time to apply the new ones.
 fn instruction_not_applied(view: View<'_>, node: NodeId, sent_at: Timestamp) -> Option<Diagnosis> {
     let observed = view.inventory.observed(node)?;
-    if let Some(error) = &observed.facts.fault {
+    if let Some(error) = &observed.facts.error_message {
         return Some(checkpoint_error(view, node, error));
     }
 
@@ -329,7 +330,7 @@ fn instruction_not_applied(view: View<'_>, node: NodeId, sent_at: Timestamp) -> 
 
     let name = view.state.node_name(node);
     let cause = format!("{name} has not applied an instruction sent {} s ago", elapsed.as_secs());
-    Some(Diagnosis::new(Code::GoalNotTaken, cause, format!("read the log of `orca server` on {name}")))
+    Some(Diagnosis::new(Code::DesiredStateNotApplied, cause, format!("read the log of `orca server` on {name}")))
 }
 
 /// A control node must persist its decisions first, and its disk writes hang.
@@ -349,14 +350,14 @@ fn checkpoint_error(view: View<'_>, node: NodeId, error: &str) -> Diagnosis {
     let name = view.state.node_name(node);
     let cause = format!("{name} starts nothing new, because it cannot save its instructions to disk");
     let fix = format!("free space on the disk of {name}'s data directory, or correct the directory's permissions");
-    Diagnosis::new(Code::GoalNotTaken, cause, fix).seen([error.to_owned()])
+    Diagnosis::new(Code::DesiredStateNotApplied, cause, fix).seen([error.to_owned()])
 }
 
 /// Ranks a replica's state by severity.
 fn severity(report: &ReplicaReport) -> u8 {
     match report.phase {
         Phase::Ready | Phase::Prepared | Phase::Ended | Phase::Stopping | Phase::Gone => 0,
-        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Starting if report.trouble.is_none() => 1,
+        Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Starting if report.current_error.is_none() => 1,
         Phase::Pending | Phase::Pulling | Phase::Creating | Phase::Starting => 5,
         Phase::Unready => 6,
         Phase::BackOff => 7,
@@ -368,7 +369,7 @@ fn severity(report: &ReplicaReport) -> u8 {
 fn rolling_back(deployed: &Deployed) -> Option<Diagnosis> {
     let rollout = deployed.rollout.as_ref()?;
     match &rollout.direction {
-        Direction::Back { why } if !why.asked => {
+        Direction::Back { reason: why } if !why.is_user_requested => {
             Some(rolled_back(format!("{} was abandoned: {}", rollout.to, why.cause), why))
         }
         Direction::Back { .. } | Direction::Forward => None,
@@ -387,7 +388,7 @@ fn recent_failure(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Op
 /// The last run of one of its schedules failed, or its result is unknown.
 fn schedule_failed(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
     let ended = deployed.schedules.iter().filter_map(|(cron, record)| Some((cron, record.last.as_ref()?)));
-    let failed = ended.filter_map(|(cron, last)| match &last.ending {
+    let failed = ended.filter_map(|(cron, last)| match &last.end_reason {
         RunOutcome::Failed { reason } => Some((cron, last, "failed", reason)),
         RunOutcome::Unknown { reason } => Some((cron, last, "ended with an unknown result", reason)),
         RunOutcome::Done | RunOutcome::Skipped { .. } => None,
@@ -409,7 +410,7 @@ fn schedule_failed(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis>
 fn abandoned_update(deployed: &Deployed) -> Option<(Timestamp, Diagnosis)> {
     let last = deployed.receipts.back()?;
     let failure = last.failure.as_ref()?;
-    if failure.asked || last.outcome.is_done() || deployed.rollout.is_some() {
+    if failure.is_user_requested || last.outcome.is_done() || deployed.rollout.is_some() {
         return None;
     }
     let cause = format!("it serves {}, because {} was abandoned: {}", deployed.target, last.revision, failure.cause);
@@ -501,8 +502,8 @@ fn invalid_responses(view: View<'_>, name: &ServiceName, deployed: &Deployed) ->
 fn recent_defects(view: View<'_>, id: ReplicaId) -> ResponseDefects {
     let mut total = ResponseDefects::default();
     for (_, observed) in view.inventory.all() {
-        if let Some(defects) = observed.traffic.faults.get(&id)
-            && view.now.since(defects.last) < ResponseDefects::FORGOTTEN_AFTER
+        if let Some(defects) = observed.traffic.defects.get(&id)
+            && view.now.since(defects.last) < ResponseDefects::RESET_AFTER
         {
             total.add(defects);
         }
@@ -558,7 +559,7 @@ fn defect_fix(defect: ResponseDefect, name: &ServiceName, spec: &Service) -> Str
 
 /// The service that replaces this one does not become ready.
 fn route_handover(name: &ServiceName, waiting: &Waiting) -> Option<Diagnosis> {
-    let Waiting::ForTaker { route, service } = waiting else { return None };
+    let Waiting::ForRouteHandover { route, service } = waiting else { return None };
     let cause = format!("it is being removed, and answers {} until {service} is ready to take over", route.0);
     let fix = format!(
         "orca why {service}; to keep it, put `{}` back into the files and deploy; to remove it now: orca rm {name}",
@@ -569,7 +570,7 @@ fn route_handover(name: &ServiceName, waiting: &Waiting) -> Option<Diagnosis> {
 
 /// Another service claimed one of this service's routes first.
 fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
-    if deployed.rollout.is_some() || deployed.wanted() == 0 {
+    if deployed.rollout.is_some() || deployed.desired_replicas() == 0 {
         return None;
     }
     let conflict = deployed.spec().routes.iter().find_map(|route| {
@@ -628,12 +629,12 @@ fn local_only_dns(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
         return None;
     }
     view.state.placements_of(name).find_map(|(id, placement)| {
-        view.inventory.observed(placement.node)?.facts.nearsighted.get(&id)?;
+        view.inventory.observed(placement.node)?.facts.local_dns_replicas.get(&id)?;
         let cause = format!(
             "{id} finds other services by name only if they are on its own node: its container was created before the \
              node's resolver started"
         );
-        Some(Diagnosis::new(Code::Nearsighted, cause, format!("orca restart {name}")))
+        Some(Diagnosis::new(Code::LocalOnlyDns, cause, format!("orca restart {name}")))
     })
 }
 
@@ -712,16 +713,16 @@ fn replica_failure(
         && report.phase != Phase::Ready
         && let Some(since) = view.now.since(report.since).as_secs().checked_sub(1).filter(|secs| *secs > 0)
     {
-        evidence.push(Evidence::Seen(format!("{id} has been {} for {since} s", phase_word(report.phase))));
+        evidence.push(Evidence::Seen(format!("{id} has been {} for {since} s", phase_label(report.phase))));
     }
-    RolloutFailure { cause: diagnosis.cause, evidence, fix: diagnosis.fix, asked: false }
+    RolloutFailure { cause: diagnosis.cause, evidence, fix: diagnosis.fix, is_user_requested: false }
 }
 
 /// Whether the diagnosis is a failed probe of a process that was never ready and has exited before. Such a process is
 /// about to exit again, so the probe is not the cause.
 fn is_about_to_exit(report: &ReplicaReport, diagnosis: &Diagnosis) -> bool {
     let is_unresponsive = matches!(diagnosis.code, Code::ProbeFailing | Code::NotListening);
-    let has_exited = report.last_exit.as_ref().is_some_and(|exit| exit.ending == ExitReason::Own);
+    let has_exited = report.last_exit.as_ref().is_some_and(|exit| exit.end_reason == ExitReason::Own);
     is_unresponsive && has_exited && report.ready_after_ms.is_none()
 }
 
@@ -731,12 +732,17 @@ pub fn no_room(view: View<'_>, refused: Option<&BTreeMap<NodeId, NodeRejection>>
         Some(refused) => unschedulable(view, refused),
         None => Diagnosis::new(Code::Late, "its replicas were not placed in time", "deploy again"),
     };
-    RolloutFailure { cause: diagnosis.cause, evidence: diagnosis.evidence, fix: diagnosis.fix, asked: false }
+    RolloutFailure {
+        cause: diagnosis.cause,
+        evidence: diagnosis.evidence,
+        fix: diagnosis.fix,
+        is_user_requested: false,
+    }
 }
 
 fn diagnose_waiting(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Waiting) -> Option<Diagnosis> {
     match waiting {
-        Waiting::ForRoom { refused } => {
+        Waiting::ForCapacity { refused } => {
             replica_on_drained_node(view, name, deployed).is_none().then(|| unschedulable(view, refused))
         }
         Waiting::ForDependency { service } => {
@@ -767,7 +773,7 @@ fn diagnose_waiting(view: View<'_>, name: &ServiceName, deployed: &Deployed, wai
             })
         }
         Waiting::ForNode { node, .. } => Some(Diagnosis::new(
-            Code::NodeSilent,
+            Code::NodeUnreachable,
             format!("its volume is on {}, which is unreachable", view.state.node_name(*node)),
             "bring the node back",
         )),
@@ -781,7 +787,7 @@ fn diagnose_waiting(view: View<'_>, name: &ServiceName, deployed: &Deployed, wai
             let unapplied = view.state.nodes.keys().find_map(|node| {
                 let (sent, _) = view.sent.get(node)?;
                 let is_behind = view.inventory.observed(*node)?.acknowledged.0 < *sent;
-                (is_behind && !view.inventory.is_silent(*node, view.now))
+                (is_behind && !view.inventory.is_unreachable(*node, view.now))
                     .then(|| instruction_not_applied(view, *node, changed_at))?
             })?;
             Some(Diagnosis {
@@ -803,7 +809,7 @@ fn diagnose_waiting(view: View<'_>, name: &ServiceName, deployed: &Deployed, wai
         Waiting::ForReady { .. }
         | Waiting::ForDrain { .. }
         | Waiting::ForVolume { .. }
-        | Waiting::ForTaker { .. }
+        | Waiting::ForRouteHandover { .. }
         | Waiting::ForMinHealthy { .. }
         | Waiting::ForPromotion { .. }
         | Waiting::ForMeasurement { .. } => None,
@@ -830,7 +836,7 @@ fn unschedulable(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> D
     }
 
     // An unreachable node might be suitable.
-    let mut reasons = refused.values().filter(|reason| **reason != NodeRejection::NotHeard);
+    let mut reasons = refused.values().filter(|reason| **reason != NodeRejection::Unreachable);
     let Some(first) = reasons.next() else {
         let cause = match refused.len() {
             0 => "there is no node it could run on".to_owned(),
@@ -847,24 +853,24 @@ fn unschedulable(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> D
             let step = reason.next_step(&node).map(|step| format!(" ({step})")).unwrap_or_default();
             format!("{node}: {reason}{step}")
         });
-        return Diagnosis::new(Code::NoRoom, cause, CAPACITY_FIX).seen(node_reasons);
+        return Diagnosis::new(Code::NoCapacity, cause, CAPACITY_FIX).seen(node_reasons);
     }
 
     let diagnosis = match first {
-        NodeRejection::Label { key, wanted: required, .. } => Diagnosis::new(
+        NodeRejection::Label { key, required, .. } => Diagnosis::new(
             Code::NoSuchLabel,
             format!("no node has the label {key} = `{required}`, which it requires"),
             format!(
                 "correct `labels` in [service.placement], or start a node with `orca server --label {key}={required}`"
             ),
         ),
-        NodeRejection::Memory { wanted: required, .. } => {
-            Diagnosis::new(Code::NoRoom, format!("no node has {required} of unreserved memory"), CAPACITY_FIX)
+        NodeRejection::Memory { required, .. } => {
+            Diagnosis::new(Code::NoCapacity, format!("no node has {required} of unreserved memory"), CAPACITY_FIX)
         }
-        NodeRejection::Cpu { wanted: required, .. } => {
-            Diagnosis::new(Code::NoRoom, format!("no node has {required} unreserved CPUs"), CAPACITY_FIX)
+        NodeRejection::Cpu { required, .. } => {
+            Diagnosis::new(Code::NoCapacity, format!("no node has {required} unreserved CPUs"), CAPACITY_FIX)
         }
-        NodeRejection::Gpu(shortage) => return gpu::unavailable(view, shortage.wanted, refused),
+        NodeRejection::Gpu(shortage) => return gpu::unavailable(view, shortage.required, refused),
         NodeRejection::Drained => Diagnosis::new(
             Code::NodeDrained,
             "every node it could run on is drained",
@@ -876,7 +882,7 @@ fn unschedulable(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> D
             "install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with \
              `orca doctor`",
         ),
-        NodeRejection::Architecture { wanted: required, has } => Diagnosis::new(
+        NodeRejection::Architecture { required, has } => Diagnosis::new(
             Code::ImageMissing,
             format!("its image is for {required}, and no node of that architecture can take it"),
             format!("make a node of that architecture available, or build the image with `--platform linux/{has}`"),
@@ -886,7 +892,7 @@ fn unschedulable(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> D
             format!("image {image} is only on {}, where it was built, and in no registry", on.join(", ")),
             "push the image to a registry, or bring a node back that has it",
         ),
-        NodeRejection::VolumeElsewhere { .. } | NodeRejection::Pinned { .. } | NodeRejection::NotHeard => {
+        NodeRejection::VolumeElsewhere { .. } | NodeRejection::Pinned { .. } | NodeRejection::Unreachable => {
             unreachable!("left out above")
         }
     };
@@ -927,8 +933,8 @@ fn unschedulable_on_node(
     let rejection = refused.iter().find(|(id, _)| view.state.node_name(**id) == *node).map(|(_, reason)| reason);
     let cause = |reason: &NodeRejection| format!("{constraint} node `{node}`, which cannot take it: {reason}");
     match rejection {
-        Some(NodeRejection::NotHeard) | None => Diagnosis::new(
-            Code::NodeSilent,
+        Some(NodeRejection::Unreachable) | None => Diagnosis::new(
+            Code::NodeUnreachable,
             format!("{constraint} node `{node}`, which is unreachable"),
             match has_data {
                 true => "bring that node back: no other node has their data",
@@ -937,7 +943,7 @@ fn unschedulable_on_node(
         ),
         Some(reason @ (NodeRejection::Memory { .. } | NodeRejection::Cpu { .. } | NodeRejection::Gpu(_))) => {
             Diagnosis::new(
-                Code::NoRoom,
+                Code::NoCapacity,
                 cause(reason),
                 format!("lower [service.resources], or stop something else on `{node}`"),
             )
@@ -976,19 +982,19 @@ fn node_unreachable(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
     let cause = format!("{name} is unreachable, so the state of {id} is unknown");
     let mut diagnosis = match is_cut_from_leader(view, node) {
         true => Diagnosis::new(
-            Code::NodeSilent,
+            Code::NodeUnreachable,
             format!("{name} is running but has no connection to the leader, so the state of {id} is unknown"),
             format!("allow UDP between {name} and the servers' API port"),
         ),
-        false => Diagnosis::new(Code::NodeSilent, cause, "check that machine; `orca nodes` shows its last report"),
+        false => Diagnosis::new(Code::NodeUnreachable, cause, "check that machine; `orca nodes` shows its last report"),
     };
     diagnosis.replica = Some(id);
     diagnosis
 }
 
 /// Describes the result of a failed probe.
-pub fn saw_words(saw: &ProbeFailure) -> String {
-    match saw {
+pub fn saw_words(probe_failure: &ProbeFailure) -> String {
+    match probe_failure {
         ProbeFailure::Refused => "connection refused".to_owned(),
         ProbeFailure::TimedOut => "no answer in time".to_owned(),
         ProbeFailure::Status(status) => format!("status {status}"),

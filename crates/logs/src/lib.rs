@@ -102,7 +102,7 @@ impl Logs {
     }
 
     /// The current write error of one log, with the number of other failing logs.
-    pub fn fault(&self) -> Option<String> {
+    pub fn write_error(&self) -> Option<String> {
         let write_errors = lock(&self.write_errors);
         let (log, error) = write_errors.iter().next()?;
         let log = log.display();

@@ -122,7 +122,7 @@ impl Logs {
     }
 
     /// The removed replicas of a service that have retained logs.
-    pub fn past(&self, service: &ServiceName) -> io::Result<BTreeSet<ReplicaId>> {
+    pub fn retained_replicas(&self, service: &ServiceName) -> io::Result<BTreeSet<ReplicaId>> {
         self.sweep_retained(SystemTime::now())?;
         let retained = self.list_retained()?.into_iter().filter(|log| log.service == *service);
         Ok(retained.map(|log| log.replica).collect())
@@ -269,7 +269,7 @@ mod tests {
         logs.retire(&service, ReplicaId(2)).unwrap();
         logs.keep(&"shop/web-2".parse().unwrap(), ReplicaId(3), &tail_of(&["d"])).unwrap();
         logs.keep(&service, ReplicaId(4), &tail_of(&[])).unwrap();
-        assert_eq!(logs.past(&service).unwrap(), [ReplicaId(1), ReplicaId(2)].into());
+        assert_eq!(logs.retained_replicas(&service).unwrap(), [ReplicaId(1), ReplicaId(2)].into());
         assert_eq!((texts(&logs, 1), texts(&logs, 2)), (vec!["a".to_owned(), "b".to_owned()], vec!["c".to_owned()]));
 
         // A log can be retained again, as happens after a failed container removal.
@@ -314,7 +314,7 @@ mod tests {
             logs.keep(&service, ReplicaId(replica), &tail_of(&["a"])).unwrap();
         }
 
-        let past = logs.past(&service).unwrap();
+        let past = logs.retained_replicas(&service).unwrap();
         assert_eq!(past.len(), REPLICAS_MAX);
         assert!(past.contains(&ReplicaId(count)));
 
@@ -324,7 +324,7 @@ mod tests {
         let file =
             fs::File::options().write(true).open(directory.path().join("logs/past/shop.other.r100.log")).unwrap();
         file.set_len(BYTES_MAX + 1).unwrap();
-        assert!(logs.past(&other).unwrap().is_empty());
+        assert!(logs.retained_replicas(&other).unwrap().is_empty());
 
         logs.keep(&other, ReplicaId(101), &tail_of(&["a"])).unwrap();
         let temporary = directory.path().join("logs/past/shop.other.r102.part");
@@ -333,7 +333,9 @@ mod tests {
         assert!(temporary.exists());
 
         logs.sweep_retained(SystemTime::now() + AGE_MAX + Duration::from_secs(60)).unwrap();
-        assert!(logs.past(&other).unwrap().is_empty() && logs.past(&service).unwrap().is_empty());
+        assert!(
+            logs.retained_replicas(&other).unwrap().is_empty() && logs.retained_replicas(&service).unwrap().is_empty()
+        );
         assert!(!temporary.exists());
     }
 

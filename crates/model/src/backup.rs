@@ -20,7 +20,7 @@ use crate::spec::backup::Repository;
 use crate::time::Timestamp;
 
 /// The maximum stored length of a failure message, in characters.
-pub const WHY_LENGTH_MAX: usize = 1_000;
+pub const FAILURE_MESSAGE_LENGTH_MAX: usize = 1_000;
 /// The displayed length of a snapshot ID, as in `restic`.
 pub const SHORT_ID_LENGTH: usize = 8;
 
@@ -51,7 +51,8 @@ pub struct Snapshot {
     pub copied: CopyConsistency,
     /// Why the copy is not `frozen`, if pausing the containers was attempted. The repository does not store this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub why: Option<String>,
+    #[serde(rename = "why")]
+    pub reason: Option<String>,
     /// Absent if an earlier release describes the snapshot, and in the state of a version 1 cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
@@ -110,7 +111,8 @@ pub struct Backups {
     pub key: Option<SealedValue>,
     /// The time up to which scheduled runs have been handled.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub begun: BTreeMap<Schedulable, Timestamp>,
+    #[serde(rename = "begun")]
+    pub handled_until: BTreeMap<Schedulable, Timestamp>,
     /// The repository to which each node has written backups since `repository` was set.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub written: BTreeMap<NodeId, Repository>,
@@ -146,7 +148,8 @@ pub struct Record<B = Snapshot> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupFailure {
     pub at: Timestamp,
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 /// The result of a drill: a test restore of the newest backup.
@@ -160,7 +163,8 @@ pub struct Drill {
     pub took_ms: u64,
     /// Why the snapshot cannot be restored; absent if it can.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub why: Option<String>,
+    #[serde(rename = "why")]
+    pub reason: Option<String>,
 }
 
 /// The result of a backup operation, as a log entry.
@@ -170,8 +174,10 @@ pub enum BackupUpdate {
     /// Sets the repository's password.
     Key(SealedValue),
     /// The runs due by this time have completed or failed.
-    Begin {
-        what: Schedulable,
+    #[serde(rename = "begin")]
+    MarkHandled {
+        #[serde(rename = "what")]
+        operation: Schedulable,
         at: Timestamp,
     },
     /// The node has written a backup to the repository.
@@ -184,10 +190,12 @@ pub enum BackupUpdate {
     /// The leader that ran the restore is lost, so the services that it stopped are restarted.
     Resume,
     /// A backup of a volume was created.
-    Made(Snapshot),
+    #[serde(rename = "made")]
+    Created(Snapshot),
     Failed {
         volume: VolumeName,
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
     Drilled {
         volume: VolumeName,
@@ -198,9 +206,11 @@ pub enum BackupUpdate {
         snapshots: Vec<Snapshot>,
     },
     /// A backup of the cluster state was created.
-    StateMade(StateBackup),
+    #[serde(rename = "state_made")]
+    StateCreated(StateBackup),
     StateFailed {
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
     StateDrilled(Drill),
 }
@@ -233,9 +243,9 @@ impl<B> Record<B> {
     }
 
     /// The failure that needs an operator's attention, if any.
-    pub fn trouble(&self) -> Option<&str> {
-        let drill_failure = self.drill.as_ref().and_then(|drill| drill.why.as_deref());
-        self.failure.as_ref().map(|failure| failure.why.as_str()).or(drill_failure)
+    pub fn current_error(&self) -> Option<&str> {
+        let drill_failure = self.drill.as_ref().and_then(|drill| drill.reason.as_deref());
+        self.failure.as_ref().map(|failure| failure.reason.as_str()).or(drill_failure)
     }
 }
 
@@ -319,8 +329,8 @@ impl Snapshot {
     }
 
     /// Describes the copy's consistency, with the reason if it is not a point-in-time copy.
-    pub fn manner(&self) -> String {
-        match &self.why {
+    pub fn describe_consistency(&self) -> String {
+        match &self.reason {
             Some(reason) => format!("{}, because {reason}", self.copied),
             None => self.copied.to_string(),
         }
@@ -328,7 +338,7 @@ impl Snapshot {
 
     /// The warning for a copy that is not point-in-time.
     pub fn warning(&self) -> Option<String> {
-        let reason = self.why.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+        let reason = self.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         (!self.copied.is_point_in_time()).then(|| format!("not a point-in-time copy{reason}"))
     }
 

@@ -71,7 +71,8 @@ pub struct HostCertificate {
     pub failures: VecDeque<CertificateFailure>,
     /// A retry was requested, so the next order does not wait until it would be due.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub asked: bool,
+    #[serde(rename = "asked")]
+    pub retry_requested: bool,
 }
 
 /// A certificate that an ACME CA has issued.
@@ -94,7 +95,8 @@ pub struct Issued {
 /// An order in progress.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Order {
-    pub begun: Timestamp,
+    #[serde(rename = "begun")]
+    pub started_at: Timestamp,
     /// The challenge that the proxies serve, and the generation from which they serve it.
     pub challenge: Option<(Challenge, Generation)>,
 }
@@ -134,7 +136,8 @@ pub enum Problem {
     /// The name resolves, but the authority could not connect.
     Connection,
     /// Another server responded to the challenge, or the response had the wrong content.
-    WrongAnswer,
+    #[serde(rename = "wrong_answer")]
+    WrongResponse,
     /// A CAA record forbids this authority.
     Caa,
     /// The authority does not issue certificates for this name.
@@ -166,9 +169,11 @@ pub enum CertificateUpdate {
     /// Stores a new ACME account.
     Account(Account),
     /// Starts an order.
-    Begin { host: String },
+    #[serde(rename = "begin")]
+    StartOrder { host: String },
     /// Publishes a challenge, for the proxies to serve.
-    Show { host: String, challenge: Challenge },
+    #[serde(rename = "show")]
+    PublishChallenge { host: String, challenge: Challenge },
     /// Completes an order with its certificate.
     Issue { host: String, issued: Issued },
     /// The CA suggests another renewal time.
@@ -202,7 +207,7 @@ impl fmt::Display for Problem {
             Problem::RateLimited => "the certificate authority's rate limit was reached",
             Problem::Dns => "the name does not resolve",
             Problem::Connection => "the certificate authority cannot connect to this name",
-            Problem::WrongAnswer => "another server responds at this name",
+            Problem::WrongResponse => "another server responds at this name",
             Problem::Caa => "a CAA record forbids this certificate authority",
             Problem::Rejected => "the certificate authority does not issue certificates for this name",
             Problem::Interrupted => "the order was interrupted",

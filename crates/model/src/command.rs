@@ -53,7 +53,8 @@ pub struct Entry {
 #[serde(rename_all = "snake_case")]
 pub enum Command {
     /// Creates the cluster with its first node.
-    Found(Box<BootstrapConfig>),
+    #[serde(rename = "found")]
+    Bootstrap(Box<BootstrapConfig>),
     /// Adds a node to the cluster.
     Admit(NewNode),
     CreateJoinToken {
@@ -61,9 +62,11 @@ pub enum Command {
         token: JoinToken,
     },
     /// Sets a node's availability. [`Availability::Leave`] results in its removal.
-    SetNodeDuty {
+    #[serde(rename = "set_node_duty")]
+    SetNodeAvailability {
         node: NodeId,
-        duty: Availability,
+        #[serde(rename = "duty")]
+        availability: Availability,
     },
     /// Removes a node from the cluster and abandons its replicas.
     RemoveNode {
@@ -308,7 +311,8 @@ pub enum Refusal {
     #[error("{service} has no revision {revision}; `orca history {service}` lists them")]
     NoRevision { service: ServiceName, revision: Revision },
     #[error("{0} has no earlier revision to roll back to")]
-    NothingBefore(ServiceName),
+    #[serde(rename = "nothing_before")]
+    NoEarlierRevision(ServiceName),
     #[error("there is no secret {0}")]
     NoSecret(SecretName),
     #[error("there is no token {0}")]
@@ -331,7 +335,8 @@ pub enum Refusal {
     #[error(
         "the cluster has changed since the plan was created: it is at index {now}, and the plan is for index {planned}"
     )]
-    Moved { planned: Generation, now: Generation },
+    #[serde(rename = "moved")]
+    StalePlan { planned: Generation, now: Generation },
     #[error(
         "{service} is being rolled out to {to}; wait for it, undo it with `orca rollback {service}`, or replace it \
          with `orca deploy --replace`"
@@ -345,7 +350,7 @@ pub enum Refusal {
     Removing(ServiceName),
     #[error("{route} is already routed to {owner}; give {service} another domain or path")]
     RouteTaken { service: ServiceName, route: Route, owner: ServiceName },
-    #[error("{port} is already exposed by {owner}; {}", Exposure::ELSEWHERE)]
+    #[error("{port} is already exposed by {owner}; {}", Exposure::PORT_CONFLICT_HINT)]
     PortTaken { service: ServiceName, port: ExposedPort, owner: ServiceName },
     #[error("{}", MissingSecrets(.missing))]
     SecretsMissing { missing: Vec<(ServiceName, String)> },
@@ -362,15 +367,26 @@ pub enum Refusal {
     NothingToPromote(ServiceName),
     #[error("secret {name} is used by {}; first deploy these services without it", Joined(.by, ", "))]
     SecretInUse { name: SecretName, by: Vec<ServiceName> },
-    #[error("{}", describe_host_conflict(.service, .host, .owner, .held))]
-    HostTaken { service: ServiceName, host: Box<Host>, owner: ServiceName, held: Box<Host> },
+    #[error("{}", describe_host_conflict(.service, .host, .owner, .owner_host))]
+    HostTaken {
+        service: ServiceName,
+        host: Box<Host>,
+        owner: ServiceName,
+        #[serde(rename = "held")]
+        owner_host: Box<Host>,
+    },
     #[error("{host} is the host name of this cluster's API; a token limited to {} cannot claim it", .service.project)]
     HostOfCluster { service: ServiceName, host: Box<Host> },
     /// Never the result of a log entry: host access is checked before a command is proposed.
-    #[error("{service} needs {}, which this cluster does not allow", .wanted.in_words())]
-    HostForbidden { service: ServiceName, wanted: Allowance },
+    #[error("{service} needs {}, which this cluster does not allow", .required_access.describe())]
+    HostForbidden {
+        service: ServiceName,
+        #[serde(rename = "wanted")]
+        required_access: Allowance,
+    },
     #[error("another client changed secret {name} at the same time; try again")]
-    SecretMoved { name: SecretName },
+    #[serde(rename = "secret_moved")]
+    SecretVersionConflict { name: SecretName },
     #[error("the data key {0} is unknown")]
     NoDataKey(DataKeyId),
     #[error("another client created data key {0} at the same time; try again")]
@@ -378,9 +394,11 @@ pub enum Refusal {
     #[error("no certificate for {host} is being ordered")]
     NoOrder { host: String },
     #[error("the cluster already exists")]
-    Founded,
+    #[serde(rename = "founded")]
+    AlreadyBootstrapped,
     #[error("{0}")]
-    TooMuch(Excess),
+    #[serde(rename = "too_much")]
+    LimitExceeded(Excess),
     #[error("the last administrator's token cannot be revoked; create another one first")]
     LastAdmin,
     #[error("there is no webhook {0}")]
@@ -436,7 +454,7 @@ impl std::fmt::Display for MissingSecrets<'_> {
 
 impl Limits {
     /// Wraps a user's command in these limits if it can increase usage.
-    pub fn hold(&self, command: Command) -> Command {
+    pub fn wrap_command(&self, command: Command) -> Command {
         match command {
             Command::PutServices(_)
             | Command::PutPreview(_)
@@ -446,10 +464,10 @@ impl Limits {
             | Command::Rollback { .. }
             | Command::SetSecret { .. }
             | Command::CreateToken { .. } => Command::Limited { limits: *self, command: Box::new(command) },
-            Command::Found(_)
+            Command::Bootstrap(_)
             | Command::Admit(_)
             | Command::CreateJoinToken { .. }
-            | Command::SetNodeDuty { .. }
+            | Command::SetNodeAvailability { .. }
             | Command::RemoveNode { .. }
             | Command::MoveNode { .. }
             | Command::Rebalance { .. }

@@ -76,7 +76,8 @@ pub struct DesiredReplica {
     pub service: ServiceName,
     /// The template it was created from. It never changes for a replica.
     pub revision: Revision,
-    pub duty: DesiredPhase,
+    #[serde(rename = "duty")]
+    pub availability: DesiredPhase,
     /// How long the start of the container waits for a client to attach to its output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attach_timeout: Option<Duration>,
@@ -195,7 +196,7 @@ impl Container {
 
 impl DesiredReplica {
     pub fn is_running(&self) -> bool {
-        self.duty == DesiredPhase::Run
+        self.availability == DesiredPhase::Run
     }
 
     /// The secrets in its variables, arguments and files; see
@@ -210,7 +211,7 @@ impl DesiredReplica {
     }
 
     /// The port that accepts connections once the replica is up.
-    pub fn accepts_on(&self) -> Option<u16> {
+    pub fn tcp_port(&self) -> Option<u16> {
         self.port.filter(|_| !self.datagrams)
     }
 

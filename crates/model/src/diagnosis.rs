@@ -1,6 +1,6 @@
 //! The result of `orca why`. Its codes are stable, so that scripts can match them.
 
-pub mod answer;
+pub mod ask;
 pub mod finding;
 pub mod health;
 
@@ -35,16 +35,19 @@ pub enum Code {
     Removing,
     // Placement failures.
     NoNode,
-    NoRoom,
+    #[serde(rename = "no-room")]
+    NoCapacity,
     NoSuchNode,
     NoSuchLabel,
-    NodeSilent,
+    #[serde(rename = "node-silent")]
+    NodeUnreachable,
     NodeDrained,
     VolumeElsewhere,
     Dependency,
     // Start failures.
     NoEngine,
-    EngineAway,
+    #[serde(rename = "engine-away")]
+    EngineUnreachable,
     ImageMissing,
     ImageGone,
     ImageDenied,
@@ -63,7 +66,8 @@ pub enum Code {
     ModuleInvalid,
     ModuleMissing,
     /// The service's node has not applied its latest desired state.
-    GoalNotTaken,
+    #[serde(rename = "goal-not-taken")]
+    DesiredStateNotApplied,
     /// Another service serves one of the service's routes.
     RouteHeld,
     // Exits.
@@ -76,7 +80,8 @@ pub enum Code {
     ExecFailed,
     MissingLibrary,
     /// The program, such as an init system, refuses to run unless it is PID 1.
-    NotProcessOne,
+    #[serde(rename = "not-process-one")]
+    NotPidOne,
     ReadOnly,
     PermissionDenied,
     // Readiness failures.
@@ -108,7 +113,8 @@ pub enum Code {
     /// The last run of a job has failed.
     JobFailed,
     /// The service's containers can resolve only the names of services on their own node.
-    Nearsighted,
+    #[serde(rename = "nearsighted")]
+    LocalOnlyDns,
     /// An exposed port of the service is not open on some node.
     PortClosed,
     /// Clients of an exposed port exceed the service's rate limits.
@@ -145,7 +151,7 @@ impl Diagnosis {
 }
 
 /// The phase as it is shown to users.
-pub fn phase_word(phase: Phase) -> &'static str {
+pub fn phase_label(phase: Phase) -> &'static str {
     match phase {
         Phase::Pending => "pending",
         Phase::Pulling => "pulling",

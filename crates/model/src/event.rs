@@ -70,7 +70,8 @@ pub struct Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EventKind {
-    ClusterFounded,
+    #[serde(rename = "cluster_founded")]
+    ClusterBootstrapped,
     NodeAdmitted,
     NodeDead,
     NodeAlive,
@@ -100,7 +101,8 @@ pub enum EventKind {
     ScheduleFailed,
     ScheduleSkipped,
     /// A user requested a run of a job or a one-off command.
-    RunAsked,
+    #[serde(rename = "run_asked")]
+    RunRequested,
     /// A release command, a job or a one-off command has started.
     RunStarted,
     RunDone,
@@ -110,7 +112,8 @@ pub enum EventKind {
     SecretSet,
     SecretRemoved,
     SecretsRotated,
-    DataKeyMade,
+    #[serde(rename = "data_key_made")]
+    DataKeyCreated,
     TokenCreated,
     TokenRevoked,
     ClockSet,
@@ -125,7 +128,8 @@ pub enum EventKind {
     /// A preview has expired, or is about to.
     PreviewEnds,
     PreviewRemoved,
-    BackupMade,
+    #[serde(rename = "backup_made")]
+    BackupCreated,
     /// No backup was created, or the newest one cannot be restored.
     BackupFailed,
     /// A backup is not a point-in-time copy.
@@ -226,7 +230,7 @@ impl Events {
 }
 
 /// Appends an event, and evicts an old one if the list is full.
-pub fn keep(events: &mut Events, event: Event) {
+pub fn append(events: &mut Events, event: Event) {
     if events.len() >= EVENTS_MAX {
         events.evict();
     }
@@ -264,7 +268,7 @@ impl<'de> Deserialize<'de> for Events {
 impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            EventKind::ClusterFounded => "cluster-founded",
+            EventKind::ClusterBootstrapped => "cluster-founded",
             EventKind::NodeAdmitted => "node-admitted",
             EventKind::NodeDead => "node-dead",
             EventKind::NodeAlive => "node-alive",
@@ -290,7 +294,7 @@ impl fmt::Display for EventKind {
             EventKind::ScheduleRan => "schedule-ran",
             EventKind::ScheduleFailed => "schedule-failed",
             EventKind::ScheduleSkipped => "schedule-skipped",
-            EventKind::RunAsked => "run-asked",
+            EventKind::RunRequested => "run-asked",
             EventKind::RunStarted => "run-started",
             EventKind::RunDone => "run-done",
             EventKind::RunFailed => "run-failed",
@@ -298,12 +302,12 @@ impl fmt::Display for EventKind {
             EventKind::SecretSet => "secret-set",
             EventKind::SecretRemoved => "secret-removed",
             EventKind::SecretsRotated => "secrets-rotated",
-            EventKind::DataKeyMade => "data-key-made",
+            EventKind::DataKeyCreated => "data-key-made",
             EventKind::TokenCreated => "token-created",
             EventKind::ClockSet => "clock-set",
             EventKind::CertificateIssued => "certificate-issued",
             EventKind::CertificateFailed => "certificate-failed",
-            EventKind::BackupMade => "backup-made",
+            EventKind::BackupCreated => "backup-made",
             EventKind::BackupFailed => "backup-failed",
             EventKind::BackupWarning => "backup-warning",
             EventKind::BackupDrilled => "backup-drilled",
@@ -360,13 +364,13 @@ mod tests {
     #[test]
     fn automatic_events_do_not_evict_user_changes() {
         let mut events = Events::default();
-        keep(&mut events, event(0, alice(), EventKind::SecretSet));
+        append(&mut events, event(0, alice(), EventKind::SecretSet));
         assert_eq!(complete_since(&events), None);
 
         for index in 1..=20_000 {
             let (actor, kind) =
                 if index % 2 == 0 { (alice(), EventKind::Refused) } else { (Actor::Orca, EventKind::ReplicaExited) };
-            keep(&mut events, event(index, actor, kind));
+            append(&mut events, event(index, actor, kind));
         }
         let retained: Vec<_> = events.iter().collect();
         assert_eq!((retained.len(), retained[0].kind, retained[1].index.0), (EVENTS_MAX, EventKind::SecretSet, 15_002));
@@ -376,7 +380,7 @@ mod tests {
         for index in 20_001..=40_000 {
             let (actor, kind) =
                 if index % 4 == 0 { (Actor::Orca, EventKind::ReplicaExited) } else { (alice(), EventKind::Deployed) };
-            keep(&mut events, event(index, actor, kind));
+            append(&mut events, event(index, actor, kind));
         }
         let changes = events.iter().filter(|event| event.is_change()).count();
         assert!(changes > CHANGES_KEPT && changes < EVENTS_MAX, "{changes}");
@@ -401,7 +405,7 @@ mod tests {
             }
             changes += usize::from(is_change);
             list.push(event.clone());
-            keep(&mut events, event);
+            append(&mut events, event);
 
             if (index + 1).is_multiple_of(EVENTS_MAX as u64) {
                 let stored = serde_json::to_string(&events).unwrap();

@@ -31,7 +31,8 @@ pub struct Gpu {
 /// Why the GPUs of a node do not satisfy a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuShortage {
-    pub wanted: GpuRequest,
+    #[serde(rename = "wanted")]
+    pub required: GpuRequest,
     pub total: usize,
     /// The devices that match the request, assigned or not.
     pub matching: usize,
@@ -62,7 +63,7 @@ impl GpuRequest {
         }
 
         Err(GpuShortage {
-            wanted: *self,
+            required: *self,
             total: gpus.len(),
             matching: GpuVendor::ALL.into_iter().map(|vendor| self.matching(gpus, vendor).count()).max().unwrap_or(0),
             free: free.iter().map(Vec::len).max().unwrap_or(0),
@@ -87,7 +88,7 @@ impl GpuRequest {
 impl GpuShortage {
     /// Whether the node would satisfy the request if its devices were not assigned.
     pub fn is_in_use(&self) -> bool {
-        self.matching >= self.wanted.count as usize
+        self.matching >= self.required.count as usize
     }
 }
 
@@ -121,15 +122,15 @@ impl fmt::Display for GpuRequest {
 
 impl fmt::Display for GpuShortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let GpuShortage { wanted, total, matching, free, vram_max } = *self;
+        let GpuShortage { required: desired_replicas, total, matching, free, vram_max } = *self;
         if total == 0 {
             return f.write_str("it has no GPU");
         }
         if self.is_in_use() {
-            return write!(f, "{wanted} needed, {free} of {matching} unassigned");
+            return write!(f, "{desired_replicas} needed, {free} of {matching} unassigned");
         }
-        write!(f, "{wanted} needed, {matching} of {total} suitable")?;
-        let too_small = vram_max.filter(|_| vram_max < wanted.vram_min);
+        write!(f, "{desired_replicas} needed, {matching} of {total} suitable")?;
+        let too_small = vram_max.filter(|_| vram_max < desired_replicas.vram_min);
         too_small.map_or(Ok(()), |vram| write!(f, "; the largest has {}Mi", vram.0 >> 20))
     }
 }

@@ -55,7 +55,7 @@ impl Limits {
     /// The limits that this version applies to new changes. They far exceed the workload of 20 servers. The last three
     /// together must fit into one message, because any service may use any secret and any node may end up with every
     /// replica.
-    pub const OURS: Limits = Limits {
+    pub const CURRENT: Limits = Limits {
         projects: 500,
         services: 2_000,
         tokens: 1_000,
@@ -68,7 +68,7 @@ impl Limits {
 
     /// The limits as written into log entries. The size of a desired state depends on the version's encoding, but an
     /// entry must have the same effect in every version, so that limit is checked before the entry is created.
-    pub const IN_ENTRIES: Limits = Limits { desired_state_bytes: u64::MAX, ..Limits::OURS };
+    pub const IN_ENTRIES: Limits = Limits { desired_state_bytes: u64::MAX, ..Limits::CURRENT };
 
     /// The maximum JSON message size of a desired state within these limits.
     pub const fn message_bytes(&self) -> u64 {
@@ -91,10 +91,12 @@ const SECRET_NAME_BYTES: u64 = (LABEL_LENGTH_MAX + 1 + SECRET_NAME_LENGTH_MAX + 
 /// One limit that a change would exceed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Excess {
-    pub what: Limit,
+    #[serde(rename = "what")]
+    pub kind: Limit,
     pub limit: u64,
     /// The usage after the change.
-    pub wanted: u64,
+    #[serde(rename = "wanted")]
+    pub requested: u64,
 }
 
 /// Identifies one of the [`Limits`].
@@ -108,12 +110,13 @@ pub enum Limit {
     SecretBytes,
     ScopeSecrets(Scope),
     ScopeSecretBytes(Scope),
-    GoalBytes,
+    #[serde(rename = "goal_bytes")]
+    DesiredStateBytes,
 }
 
 impl fmt::Display for Excess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Excess { what: kind, limit, wanted: requested } = self;
+        let Excess { kind, limit, requested } = self;
         // The size is rounded up, so that it is never displayed as equal to the limit.
         let kib = requested.div_ceil(1 << 10);
         let max = Memory(*limit);
@@ -152,7 +155,7 @@ impl fmt::Display for Excess {
                  secrets rm`, and keep large files in a volume",
                 ScopeDescription(scope)
             ),
-            Limit::GoalBytes => write!(
+            Limit::DesiredStateBytes => write!(
                 f,
                 "the desired state sent to each node would take {kib} KiB, and the limit is {max}; use fewer \
                  replicas, smaller environments and commands, or fewer routes and domains"

@@ -31,7 +31,8 @@ pub struct ServerReplication {
     /// The number of entries in the leader's log that it has not acknowledged.
     pub lag: u64,
     /// The time since its last response; `None` if it has never responded to this leader.
-    pub silent: Option<Duration>,
+    #[serde(rename = "silent")]
+    pub since_last_response: Option<Duration>,
     /// Its store was corrupt, missing or outdated, and the replacement has not caught up yet.
     pub is_rejoining: bool,
     /// The applied index at which its state differed from the leader's, in the last comparison.
@@ -48,7 +49,7 @@ impl ReplicationReport {
 
 impl ServerReplication {
     pub fn responds(&self) -> bool {
-        self.silent.is_some_and(|elapsed| elapsed < RESPONSE_TIMEOUT)
+        self.since_last_response.is_some_and(|elapsed| elapsed < RESPONSE_TIMEOUT)
     }
 
     pub fn replicates(&self) -> bool {

@@ -37,7 +37,8 @@ pub struct Tables {
     pub certificates: Certificates,
     /// The mesh address of each peer.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub neighbours: BTreeMap<NodeId, SocketAddr>,
+    #[serde(rename = "neighbours")]
+    pub mesh_peers: BTreeMap<NodeId, SocketAddr>,
     /// The range of the services' virtual addresses. Absent in tables of earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_cidr: Option<Ipv4Net>,
@@ -81,7 +82,7 @@ impl Tables {
             routes,
             services,
             certificates,
-            neighbours,
+            mesh_peers,
             service_cidr,
             xdp,
             exposed,
@@ -94,7 +95,7 @@ impl Tables {
         self.routes == *routes
             && self.services == *services
             && self.certificates == *certificates
-            && self.neighbours == *neighbours
+            && self.mesh_peers == *mesh_peers
             && self.service_cidr == *service_cidr
             && self.xdp == *xdp
             && self.exposed == *exposed
@@ -177,7 +178,7 @@ pub struct Upstream {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unready: Vec<Backend>,
     /// The reason if there are no backends. It is shown on the 503 page.
-    pub absence: Absence,
+    pub absence: NoBackendReason,
     /// How long a sent request may wait for the first byte of the response head. For a module, slightly longer than its
     /// own timeout.
     pub response_timeout: Duration,
@@ -299,7 +300,7 @@ impl Endpoint {
 pub struct Backend {
     pub replica: ReplicaId,
     pub revision: Revision,
-    pub reach: Reach,
+    pub reach: BackendLocation,
     /// Only with [`BackendLocation::Remote`]: the container's own address, if it is in its node's subnet of its project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub routed: Option<SocketAddr>,
@@ -313,21 +314,23 @@ pub struct Backend {
 /// How the node that has these tables reaches a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Reach {
+pub enum BackendLocation {
     /// A container of this node.
-    Here(SocketAddr),
+    #[serde(rename = "here")]
+    Local(SocketAddr),
     /// A module, which runs in this process.
     Module,
     /// A replica on another node, which identifies it by number.
-    Via(NodeId),
+    #[serde(rename = "via")]
+    Remote(NodeId),
 }
 
-impl Reach {
+impl BackendLocation {
     /// The address of a container on this node.
     pub fn address(self) -> Option<SocketAddr> {
         match self {
-            Reach::Here(address) => Some(address),
-            Reach::Module | Reach::Via(_) => None,
+            BackendLocation::Local(address) => Some(address),
+            BackendLocation::Module | BackendLocation::Remote(_) => None,
         }
     }
 }
@@ -337,7 +340,7 @@ impl Reach {
 struct StoredBackend {
     replica: ReplicaId,
     revision: Revision,
-    reach: Option<Reach>,
+    reach: Option<BackendLocation>,
     address: Option<SocketAddr>,
     routed: Option<SocketAddr>,
     weight: u16,
@@ -348,7 +351,7 @@ struct StoredBackend {
 impl From<StoredBackend> for Backend {
     fn from(stored: StoredBackend) -> Backend {
         let StoredBackend { replica, revision, reach, address, routed, weight, protocol } = stored;
-        let reach = reach.unwrap_or_else(|| address.map_or(Reach::Module, Reach::Here));
+        let reach = reach.unwrap_or_else(|| address.map_or(BackendLocation::Module, BackendLocation::Local));
         Backend { replica, revision, reach, routed, weight, protocol }
     }
 }
@@ -356,7 +359,7 @@ impl From<StoredBackend> for Backend {
 /// The reason why a service has no ready backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Absence {
+pub enum NoBackendReason {
     /// The first replica is not ready yet.
     Starting,
     /// `orca stop` was called.
@@ -370,12 +373,12 @@ pub enum Absence {
     Failing,
 }
 
-impl Absence {
+impl NoBackendReason {
     /// Whether a replica may become available soon, so that requests should wait for it.
-    pub fn may_end_soon(self) -> bool {
+    pub fn may_recover_soon(self) -> bool {
         match self {
-            Absence::Starting | Absence::Failing => true,
-            Absence::Stopped | Absence::ScaledToZero => false,
+            NoBackendReason::Starting | NoBackendReason::Failing => true,
+            NoBackendReason::Stopped | NoBackendReason::ScaledToZero => false,
         }
     }
 }
@@ -413,21 +416,27 @@ mod tests {
     use super::*;
 
     /// The exhaustive match stops compiling if a variant is added.
-    fn serialize_known_variant(absence: Absence) -> serde_json::Value {
+    fn serialize_known_variant(absence: NoBackendReason) -> serde_json::Value {
         match absence {
-            Absence::Starting | Absence::Stopped | Absence::ScaledToZero | Absence::Failing => {
-                serde_json::to_value(absence).unwrap()
-            }
+            NoBackendReason::Starting
+            | NoBackendReason::Stopped
+            | NoBackendReason::ScaledToZero
+            | NoBackendReason::Failing => serde_json::to_value(absence).unwrap(),
         }
     }
 
     #[test]
     fn the_first_release_can_parse_every_reason_for_having_no_backends() {
         const KNOWN: [&str; 4] = ["starting", "stopped", "scaled_to_zero", "failing"];
-        let all = [Absence::Starting, Absence::Stopped, Absence::ScaledToZero, Absence::Failing];
+        let all = [
+            NoBackendReason::Starting,
+            NoBackendReason::Stopped,
+            NoBackendReason::ScaledToZero,
+            NoBackendReason::Failing,
+        ];
         assert_eq!(all.map(serialize_known_variant), KNOWN.map(serde_json::Value::from));
         // Some earlier builds wrote this value.
-        assert_eq!(serde_json::from_str::<Absence>("\"replacing\"").unwrap(), Absence::Failing);
+        assert_eq!(serde_json::from_str::<NoBackendReason>("\"replacing\"").unwrap(), NoBackendReason::Failing);
     }
 
     #[test]

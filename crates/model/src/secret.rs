@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::token::{
     Role, TOKEN_ID_LENGTH, TOKEN_NAME_LENGTH_MAX, TokenHash, TokenId, TokenIdError, TokenName, TokenNameError,
-    shown_name,
+    display_token_name,
 };
 use crate::id::{Label, LabelError};
 use crate::time::Timestamp;
@@ -286,7 +286,7 @@ pub const DATA_KEY_AGE_MAX: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 impl SealedDataKey {
     /// Whether the next value needs a new data key.
-    pub fn is_spent(&self, uses: u64, now: Timestamp) -> bool {
+    pub fn needs_rotation(&self, uses: u64, now: Timestamp) -> bool {
         uses >= DATA_KEY_USES_MAX || now.since(self.created) >= DATA_KEY_AGE_MAX
     }
 }
@@ -373,9 +373,9 @@ mod tests {
         let id = DataKeyId { scope: Scope::Global, version: 1 };
         let key = SealedDataKey { id, root: 1, created: Timestamp(1000), key: empty };
         let last = Timestamp(1000) + DATA_KEY_AGE_MAX - Duration::from_millis(1);
-        assert!(!key.is_spent(DATA_KEY_USES_MAX - 1, last));
-        assert!(key.is_spent(DATA_KEY_USES_MAX, last));
-        assert!(key.is_spent(0, last + Duration::from_millis(1)));
-        assert!(!key.is_spent(0, Timestamp(0)), "setting the clock back does not expire a key");
+        assert!(!key.needs_rotation(DATA_KEY_USES_MAX - 1, last));
+        assert!(key.needs_rotation(DATA_KEY_USES_MAX, last));
+        assert!(key.needs_rotation(0, last + Duration::from_millis(1)));
+        assert!(!key.needs_rotation(0, Timestamp(0)), "setting the clock back does not expire a key");
     }
 }

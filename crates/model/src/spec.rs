@@ -41,7 +41,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use self::alias::DottedAlias;
-pub use self::backup::{BackupSettings, Preparation};
+pub use self::backup::{BackupSettings, ServiceBackup};
 pub use self::build::BuildSpec;
 pub use self::container::ContainerOptions;
 pub use self::edge::{Edge, Protocol};
@@ -80,7 +80,7 @@ pub struct Service {
     pub command: Vec<String>,
     /// The TCP port the process listens on. Always present for a service with routes.
     pub port: Option<u16>,
-    /// With `autoscale`, its minimum. [`Deployed::wanted`](crate::state::Deployed::wanted) is the count in effect.
+    /// With `autoscale`, its minimum. [`Deployed::desired_replicas`](crate::state::Deployed::desired_replicas) is the count in effect.
     pub replicas: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscale: Option<Box<Autoscale>>,
@@ -142,7 +142,7 @@ pub struct Service {
     pub conditions: BTreeMap<Label, Condition>,
     /// The preparation for a backup of its volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backup: Option<Preparation>,
+    pub backup: Option<ServiceBackup>,
     /// How its image is built. The deploy sets `source` to the name of the result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub build: Option<Box<BuildSpec>>,
@@ -242,7 +242,7 @@ pub enum Check {
     /// The image's `HEALTHCHECK`, which the container engine runs. It is not configurable: a node uses it if the
     /// container has one and the service has no readiness probe.
     #[serde(skip)]
-    OfImage,
+    ImageHealthcheck,
 }
 
 /// The strategy and timeouts with which the replicas of a service are replaced.
@@ -439,7 +439,7 @@ impl Probe {
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         let arguments: &[String] = match &self.check {
             Check::Exec(command) => command,
-            Check::Http(_) | Check::Tcp | Check::Grpc | Check::OfImage => &[],
+            Check::Http(_) | Check::Tcp | Check::Grpc | Check::ImageHealthcheck => &[],
         };
         let arguments = arguments.iter().flat_map(|argument| argument_secrets(argument));
         self.http.headers.values().flat_map(Template::secrets).chain(arguments)
@@ -489,17 +489,17 @@ impl Service {
     }
 
     /// Whether a replacement starts only after the replica that it replaces has exited.
-    pub fn is_swapped(&self) -> bool {
+    pub fn stops_before_replacement(&self) -> bool {
         self.is_exclusive() || self.deploy.strategy == Strategy::Recreate
     }
 
     /// Whether replicas may not run at the same time, because they would share a volume, or a port of the host.
     pub fn is_exclusive(&self) -> bool {
-        self.keeps_data() || self.host.network && self.port.is_some()
+        self.writes_named_volume() || self.host.network && self.port.is_some()
     }
 
     /// Whether the service writes to a named volume, whose data exists on only one node.
-    pub fn keeps_data(&self) -> bool {
+    pub fn writes_named_volume(&self) -> bool {
         self.volumes.iter().any(|volume| matches!(volume.source, VolumeSource::Named(_)) && !volume.read_only)
     }
 
@@ -527,7 +527,7 @@ impl Service {
     }
 
     /// The main port of the replicas: `port` if it is set, or else the first exposed port, with TCP before UDP.
-    pub fn listens_on(&self) -> Option<(u16, Transport)> {
+    pub fn main_port(&self) -> Option<(u16, Transport)> {
         let declared = self.port.map(|port| (port, Transport::Tcp));
         declared.or_else(|| self.first_exposed_port(Transport::Tcp)).or_else(|| self.first_exposed_port(Transport::Udp))
     }
@@ -567,7 +567,7 @@ impl Service {
         let release = self.release.iter().flat_map(|release| &release.command);
         let arguments = self.command.iter().chain(release).flat_map(|argument| argument_secrets(argument));
         let others = self.probe_secrets().chain(self.edge.secrets()).chain(self.container.secrets());
-        self.secrets_at_first().into_iter().chain(arguments).chain(others).collect()
+        self.env_and_registry_secrets().into_iter().chain(arguments).chain(others).collect()
     }
 
     /// The secrets that a replica receives when it is created, and keeps until it is replaced.
@@ -603,7 +603,7 @@ impl Service {
 
     /// The secrets in `env` and `registry`, the only keys that the first release checked. A log entry must have the
     /// same effect in every version, so only these can cause one to be rejected.
-    pub fn secrets_at_first(&self) -> BTreeSet<&str> {
+    pub fn env_and_registry_secrets(&self) -> BTreeSet<&str> {
         let registry = self.registry.iter().flat_map(|registry| [&registry.username, &registry.password]);
         self.env.values().chain(registry).flat_map(Template::secrets).collect()
     }

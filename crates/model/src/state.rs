@@ -120,7 +120,8 @@ pub struct State {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub problems: BTreeMap<String, Problem>,
     /// The last allocated replica number.
-    pub replicas_made: u64,
+    #[serde(rename = "replicas_made")]
+    pub replicas_created: u64,
     /// The number of milliseconds by which the wall clock is ahead of the timestamps of log entries. Times that are
     /// shown to users include this offset.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -137,7 +138,8 @@ fn is_zero(number: &i64) -> bool {
 pub struct Cluster {
     pub id: String,
     pub name: Label,
-    pub founded: Timestamp,
+    #[serde(rename = "founded")]
+    pub created_at: Timestamp,
     /// The CA certificate in PEM format.
     pub ca_certificate: String,
     pub ca_key: SealedValue,
@@ -158,7 +160,8 @@ pub struct Node {
     #[serde(default, skip_serializing_if = "NodeRole::is_default")]
     pub role: NodeRole,
     #[serde(default, skip_serializing_if = "Availability::is_default")]
-    pub duty: Availability,
+    #[serde(rename = "duty")]
+    pub availability: Availability,
     /// The root key of the vault, sealed to this server. A server of version 0.1 has none until it is restarted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root: Option<Sealed>,
@@ -402,12 +405,12 @@ impl State {
 
         let services = self.services.values().flat_map(|deployed| {
             let rollout = deployed.rollout.as_ref();
-            let reported = deployed.schedules.values().map(|record| Some(record.told));
+            let reported = deployed.schedules.values().map(|record| Some(record.last_reported_at));
             [rollout.map(|rollout| rollout.started), rollout.and_then(|rollout| Some(rollout.trial.as_ref()?.since))]
                 .into_iter()
                 .chain([rollout.and_then(|rollout| Some(rollout.verification.as_ref()?.started))])
                 .chain(reported)
-                .chain(deployed.attempts.all.iter().map(|attempt| Some(attempt.asked)))
+                .chain(deployed.attempts.all.iter().map(|attempt| Some(attempt.requested_at)))
         });
 
         let previews = self.previews.values().map(|preview| Some(preview.since));
@@ -424,7 +427,7 @@ impl State {
     }
 
     /// The services whose volumes exist only on this node. Their replicas stay on it even if it is drained.
-    pub fn kept_on(&self, node: NodeId) -> impl Iterator<Item = &ServiceName> {
+    pub fn services_pinned_to(&self, node: NodeId) -> impl Iterator<Item = &ServiceName> {
         self.services.keys().filter(move |name| self.is_pinned(name) && self.data_node(name) == Some(node))
     }
 
@@ -471,15 +474,16 @@ impl State {
     /// rollout returns to.
     pub fn exposes(&self, port: ExposedPort, except: &ServiceName) -> Option<&ServiceName> {
         let mut others = self.services.iter().filter(|(name, deployed)| *name != except && deployed.removal.is_none());
-        let owner = others
-            .find(|(_, deployed)| deployed.records_at_stake().any(|record| record.spec.expose.contains_key(&port)));
+        let owner = others.find(|(_, deployed)| {
+            deployed.target_and_fallback_records().any(|record| record.spec.expose.contains_key(&port))
+        });
         owner.map(|(name, _)| name)
     }
 
     /// Asserts the invariants of a state. Tests and the simulator call it after each command.
     pub fn invariants(&self) {
         for (replica, placement) in &self.placements {
-            assert!(replica.0 <= self.replicas_made, "{replica} was never given out");
+            assert!(replica.0 <= self.replicas_created, "{replica} was never given out");
             let Some(deployed) = self.services.get(&placement.service) else {
                 panic!("{replica} is of {}, which does not exist", placement.service);
             };
@@ -528,13 +532,13 @@ impl Deployed {
     }
 
     /// The target, and the revision to which the current rollout returns if it fails.
-    pub fn records_at_stake(&self) -> impl Iterator<Item = &RevisionRecord> {
+    pub fn target_and_fallback_records(&self) -> impl Iterator<Item = &RevisionRecord> {
         let fallback = self.settled_record().filter(|_| self.rollout.is_some());
         [Some(self.target_record()), fallback].into_iter().flatten()
     }
 
     /// Whether any revision has host access, which a caller would gain by entering a replica or changing its image.
-    pub fn reaches_host(&self) -> bool {
+    pub fn has_revision_with_host_access(&self) -> bool {
         self.revisions.values().any(|record| !record.spec.host_demands().is_empty())
     }
 
@@ -571,7 +575,7 @@ impl Deployed {
     }
 
     /// The desired number of replicas.
-    pub fn wanted(&self) -> u32 {
+    pub fn desired_replicas(&self) -> u32 {
         if self.stopped || self.removal.is_some() || self.spec().job.is_some() {
             0
         } else {
@@ -591,7 +595,7 @@ impl Deployed {
     pub fn is_scheduled(&self) -> bool {
         match self.spec().job {
             Some(_) => !self.stopped && self.removal.is_none(),
-            None => self.wanted() > 0,
+            None => self.desired_replicas() > 0,
         }
     }
 

@@ -62,13 +62,15 @@ pub struct NodeStatus {
     /// The availability that an operator has set: `serve` accepts replicas, `drain` moves the node's replicas to other
     /// nodes and accepts no new ones, and `leave` drains the node and then removes it from the cluster.
     #[serde(default)]
-    pub duty: Availability,
+    #[serde(rename = "duty")]
+    pub availability: Availability,
     /// Whether the node is a voting member of the cluster.
     #[serde(default)]
     pub votes: bool,
     /// Whether the node is the leader.
     #[serde(default)]
-    pub leads: bool,
+    #[serde(rename = "leads")]
+    pub is_leader: bool,
     pub condition: NodeCondition,
     /// Whether the node has announced a restart and has not reconnected yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -77,13 +79,15 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cut_off: bool,
     /// The time of the last contact with the node's agent.
-    pub last_heard: Option<Timestamp>,
+    #[serde(rename = "last_heard")]
+    pub last_contact_at: Option<Timestamp>,
     pub replicas: u32,
     /// The services that are pinned to the node, because their volumes exist only there. Their replicas stay on the
     /// node even if it is drained. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<String>"))]
-    pub keeps: Vec<ServiceName>,
+    #[serde(rename = "keeps")]
+    pub pinned_services: Vec<ServiceName>,
     /// The cluster version in effect. The newest one that the node supports is in its facts.
     #[serde(default)]
     pub cluster_version: ClusterVersion,
@@ -125,7 +129,8 @@ pub enum NodeCondition {
     Suspect,
     Dead,
     /// The current leader has not received a report from the node yet.
-    Unheard,
+    #[serde(rename = "unheard")]
+    NotReported,
     /// Only in a stale response: the node is not connected to the responding server.
     Unknown,
 }
@@ -146,7 +151,8 @@ pub struct ServiceStatus {
     pub digest: Option<String>,
     pub strategy: Strategy,
     /// The desired number of replicas.
-    pub wanted: u32,
+    #[serde(rename = "wanted")]
+    pub desired_replicas: u32,
     pub ready: u32,
     /// Present if the autoscaler sets the desired number of replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -223,7 +229,8 @@ pub struct RolloutStatus {
     /// Whether the rollout is a rollback.
     pub back: bool,
     /// The reason for the rollback.
-    pub because: Option<String>,
+    #[serde(rename = "because")]
+    pub reason: Option<String>,
     /// How long a new replica may take to become ready before it counts as failed.
     #[serde(default)]
     pub ready_timeout_secs: u64,
@@ -252,7 +259,8 @@ pub struct ReplicaStatus {
     /// The error that currently prevents the replica from starting, becoming ready or stopping, such as a failed image
     /// pull, an exit or a failing probe. It has the time, the cause and the time of the next retry. Null if there is
     /// none.
-    pub trouble: Option<ReplicaError>,
+    #[serde(rename = "trouble")]
+    pub current_error: Option<ReplicaError>,
     pub usage: ReplicaUsage,
     pub in_flight: InFlight,
     pub pulled: Option<Pulled>,
@@ -262,7 +270,8 @@ pub struct ReplicaStatus {
     /// The error that prevented a requested pull from querying the registry. The replica runs the image that its node
     /// had cached, which may be outdated. Absent if the registry responded or no pull was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unasked: Option<String>,
+    #[serde(rename = "unasked")]
+    pub registry_error: Option<String>,
     pub ready_after_ms: Option<u64>,
     /// Whether the replica runs once to completion and receives no requests.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

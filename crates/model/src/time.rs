@@ -57,7 +57,7 @@ impl fmt::Debug for Timestamp {
 }
 
 /// The minimum difference between two readings that indicates a clock step rather than drift or slewing.
-pub const SET_MIN: Duration = Duration::from_secs(60);
+pub const CLOCK_STEP_MIN: Duration = Duration::from_secs(60);
 
 /// Both clocks are read in whole milliseconds. A difference up to this is ignored, because adopting the rounding error
 /// would shift every converted time.
@@ -78,7 +78,7 @@ impl WallClock {
         let expected = self.at(now);
         match self.offset_millis.map(|_| wall.since(expected).max(expected.since(wall))) {
             Some(difference) if difference <= ROUNDING_MAX => return,
-            Some(difference) if difference >= SET_MIN => self.last_step = Some((expected, wall)),
+            Some(difference) if difference >= CLOCK_STEP_MIN => self.last_step = Some((expected, wall)),
             Some(_) | None => {}
         }
         self.offset_millis = i64::try_from(i128::from(wall.0) - i128::from(now.0)).ok();
@@ -90,7 +90,7 @@ impl WallClock {
     }
 
     /// Converts a wall-clock time to monotonic time, assuming that the clock is not stepped.
-    pub fn when(&self, wall: Timestamp) -> Timestamp {
+    pub fn to_monotonic(&self, wall: Timestamp) -> Timestamp {
         Timestamp(wall.0.saturating_add_signed(self.offset_millis.unwrap_or(0).saturating_neg()))
     }
 
@@ -130,10 +130,10 @@ mod tests {
         let mut clock = WallClock::default();
         let now = Timestamp(10 * HOUR);
         let later = Timestamp(11 * HOUR);
-        assert_eq!((clock.at(now), clock.when(now)), (now, now));
+        assert_eq!((clock.at(now), clock.to_monotonic(now)), (now, now));
 
         clock.read(Timestamp(20 * HOUR), now);
-        assert_eq!((clock.at(later), clock.when(Timestamp(21 * HOUR))), (Timestamp(21 * HOUR), later));
+        assert_eq!((clock.at(later), clock.to_monotonic(Timestamp(21 * HOUR))), (Timestamp(21 * HOUR), later));
         assert_eq!(clock.jumped_past(Timestamp(15 * HOUR)), None, "the first reading is not a jump");
 
         clock.read(Timestamp(21 * HOUR + 5_000), later);
@@ -150,6 +150,6 @@ mod tests {
             None,
             "after a step back, that time is in the future again"
         );
-        assert_eq!((clock.at(Timestamp(HOUR)), clock.when(Timestamp(0))), (Timestamp(0), Timestamp(9 * HOUR)));
+        assert_eq!((clock.at(Timestamp(HOUR)), clock.to_monotonic(Timestamp(0))), (Timestamp(0), Timestamp(9 * HOUR)));
     }
 }

@@ -156,7 +156,7 @@ pub struct Progress {
     pub pending: Option<Pending>,
     /// The last completed or attempted deploy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last: Option<Handled>,
+    pub last: Option<PushResult>,
     /// The most recently accepted commit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest: Option<Commit>,
@@ -187,7 +187,7 @@ pub struct Pending {
 /// The result of processing a push.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "WebhookRun"))]
-pub struct Handled {
+pub struct PushResult {
     pub at: Timestamp,
     /// The commit; null if the repository could not be read.
     pub commit: Option<Commit>,
@@ -223,7 +223,8 @@ pub enum WebhookUpdate {
         settings: Box<settings::WebhookSettings>,
     },
     /// Accepts a delivery, if it is still new.
-    Take {
+    #[serde(rename = "take")]
+    AcceptPush {
         id: TokenId,
         delivery: Option<String>,
         push: Push,
@@ -235,7 +236,8 @@ pub enum WebhookUpdate {
         fingerprint: String,
     },
     /// An event of a pull request, if it is still new. From cluster version 2, like the next one.
-    TakePullRequest {
+    #[serde(rename = "take_pull_request")]
+    AcceptPullRequest {
         id: TokenId,
         event: PullRequestEvent,
     },
@@ -244,10 +246,11 @@ pub enum WebhookUpdate {
         id: TokenId,
         number: u64,
         since: Timestamp,
-        handled: Handled,
+        handled: PushResult,
     },
     /// A user requests a deploy of the current head of the branch, even if it was already processed.
-    Ask {
+    #[serde(rename = "ask")]
+    RequestSync {
         id: Option<TokenId>,
     },
     /// Records the result of a push for a webhook, or for the polled repository if `id` is `None`.
@@ -255,7 +258,7 @@ pub enum WebhookUpdate {
         id: Option<TokenId>,
         /// When the finished push was accepted. `None` keeps any pending push pending.
         since: Option<Timestamp>,
-        handled: Handled,
+        handled: PushResult,
     },
 }
 
@@ -292,7 +295,7 @@ pub enum Ignored {
 
 impl Webhook {
     /// Checks whether a delivery with a valid signature should be accepted. `now` is the wall time.
-    pub fn judge(
+    pub fn check_push(
         &self,
         delivery: Option<&str>,
         push: &Push,
@@ -409,7 +412,7 @@ impl Progress {
 
     /// Completes the work that was pending since this time, unless newer work has arrived. Returns false if there is
     /// nothing new to report.
-    pub fn finish(&mut self, since: Option<Timestamp>, handled: Handled, version: ClusterVersion) -> bool {
+    pub fn finish(&mut self, since: Option<Timestamp>, handled: PushResult, version: ClusterVersion) -> bool {
         let finished = self.pending.take_if(|pending| Some(pending.since) == since);
         self.expire_awaited(handled.at);
         // An image does not identify its commit, and a push may pull the image of the previous one. Each new image
@@ -499,13 +502,13 @@ pub enum SyncTrigger {
     Push,
     Poll,
     /// A user requested the deploy explicitly.
-    Person,
+    Manual,
 }
 
 /// Checks whether the head of the branch should be deployed. The error is the reason why not.
-pub fn is_due(trigger: SyncTrigger, relation: Relation, last_failed: bool) -> Result<(), &'static str> {
+pub fn check_deploy_needed(trigger: SyncTrigger, relation: Relation, last_failed: bool) -> Result<(), &'static str> {
     match (trigger, relation) {
-        (SyncTrigger::Person, _) | (_, Relation::First | Relation::Follows) => Ok(()),
+        (SyncTrigger::Manual, _) | (_, Relation::First | Relation::Follows) => Ok(()),
         // A missing dependency, such as a secret, may exist by now.
         (SyncTrigger::Poll, Relation::Same) if last_failed => Ok(()),
         (_, Relation::Same) => Err("the commit has already been processed"),

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::{Client, Limits, RequestError, without_credentials};
 
-const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 64 << 10 };
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(30), bytes: 64 << 10 };
 /// Maximum number of response characters shown to users.
 const EXCERPT_CHARS_MAX: usize = 200;
 
@@ -69,11 +69,11 @@ pub struct Group<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Delivery {
     /// The collector accepted all but `rejected` records.
-    Accepted { rejected: u64, why: Option<String> },
+    Accepted { rejected: u64, reason: Option<String> },
     /// The collector rejected the records permanently.
-    Refused { why: String },
+    Refused { reason: String },
     /// A retry may succeed. `after` is the delay that the collector requested, if any.
-    Later { after: Option<Duration>, why: String },
+    Retryable { after: Option<Duration>, reason: String },
 }
 
 /// A destination for log records.
@@ -123,7 +123,7 @@ impl Collector {
 
         match self.client.send(request, LIMITS).await {
             Ok(response) => classify_response(&response),
-            Err(error) => Delivery::Later { after: None, why: format_error_chain(&error) },
+            Err(error) => Delivery::Retryable { after: None, reason: format_error_chain(&error) },
         }
     }
 }
@@ -144,7 +144,7 @@ pub fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
 }
 
 /// The status and the start of the body, for display.
-pub fn said(response: &Response<Bytes>) -> String {
+pub fn describe_response(response: &Response<Bytes>) -> String {
     let text: String = String::from_utf8_lossy(response.body()).chars().take(EXCERPT_CHARS_MAX).collect();
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let status = response.status();
@@ -162,7 +162,7 @@ fn classify_response(response: &Response<Bytes>) -> Delivery {
         let reason = partial["errorMessage"].as_str().filter(|reason| !reason.is_empty());
         return Delivery::Accepted {
             rejected,
-            why: reason.map(|reason| reason.chars().take(EXCERPT_CHARS_MAX).collect()),
+            reason: reason.map(|reason| reason.chars().take(EXCERPT_CHARS_MAX).collect()),
         };
     }
 
@@ -174,12 +174,12 @@ fn classify_response(response: &Response<Bytes>) -> Delivery {
             let location: String = location.chars().take(EXCERPT_CHARS_MAX).collect();
             format!("it responded with {status} and a redirect to {location}")
         }
-        None => said(response),
+        None => describe_response(response),
     };
 
     match is_final {
-        true => Delivery::Refused { why: reason },
-        false => Delivery::Later { after: retry_after(response), why: reason },
+        true => Delivery::Refused { reason },
+        false => Delivery::Retryable { after: retry_after(response), reason },
     }
 }
 
@@ -326,12 +326,12 @@ mod tests {
     }
 
     fn accepted(rejected: u64) -> Delivery {
-        Delivery::Accepted { rejected, why: None }
+        Delivery::Accepted { rejected, reason: None }
     }
 
     fn retry_delay_secs(delivery: Delivery) -> Option<u64> {
         match delivery {
-            Delivery::Later { after, .. } => after.map(|after| after.as_secs()),
+            Delivery::Retryable { after, .. } => after.map(|after| after.as_secs()),
             other => panic!("{other:?}"),
         }
     }
@@ -342,7 +342,7 @@ mod tests {
         assert_eq!(classify(200, None, "{}"), accepted(0));
         assert_eq!(classify(200, None, r#"{"partialSuccess":{"rejectedLogRecords":"3"}}"#), accepted(3));
         assert!(
-            matches!(classify(400, None, "no"), Delivery::Refused { why: reason } if reason == "it responded with 400 Bad Request: no")
+            matches!(classify(400, None, "no"), Delivery::Refused { reason } if reason == "it responded with 400 Bad Request: no")
         );
 
         assert_eq!(retry_delay_secs(classify(429, Some("7"), "")), Some(7));
@@ -352,7 +352,7 @@ mod tests {
         let mut moved = Response::new(Bytes::from("<html>"));
         *moved.status_mut() = StatusCode::MOVED_PERMANENTLY;
         moved.headers_mut().insert(LOCATION, HeaderValue::from_static("https://logs.example.com/v1/logs"));
-        let Delivery::Later { why: reason, .. } = classify_response(&moved) else { panic!("a redirect is retryable") };
+        let Delivery::Retryable { reason, .. } = classify_response(&moved) else { panic!("a redirect is retryable") };
 
         assert_eq!(
             reason,

@@ -55,10 +55,10 @@ pub enum RequestError {
         #[source]
         source: TlsError,
     },
-    #[error("{host} did not respond within {} s", .within.as_secs())]
-    Late { host: String, within: Duration },
+    #[error("{host} did not respond within {} s", .timeout.as_secs())]
+    Timeout { host: String, timeout: Duration },
     #[error("the connection to {host} failed")]
-    Broken {
+    ConnectionFailed {
         host: String,
         #[source]
         source: Box<dyn Error + Send + Sync>,
@@ -71,7 +71,7 @@ pub enum RequestError {
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// The timeout, from the first attempt to connect until the last byte.
-    pub within: Duration,
+    pub timeout: Duration,
     /// The maximum size of the body. A longer body is reported as a failed connection.
     pub bytes: usize,
 }
@@ -138,9 +138,9 @@ impl Client {
         }
 
         *request.uri_mut() = uri;
-        let Limits { within, bytes } = limits;
-        let result = tokio::time::timeout(within, self.exchange(&host, request, bytes)).await;
-        result.unwrap_or(Err(RequestError::Late { host, within }))
+        let Limits { timeout, bytes } = limits;
+        let result = tokio::time::timeout(timeout, self.exchange(&host, request, bytes)).await;
+        result.unwrap_or(Err(RequestError::Timeout { host, timeout }))
     }
 
     async fn exchange(
@@ -167,7 +167,7 @@ impl Client {
 
         let (parts, body) = response.into_parts();
         let body = Limited::new(body, bytes_max).collect().await;
-        let body = body.map_err(|source| RequestError::Broken { host: host.to_owned(), source })?.to_bytes();
+        let body = body.map_err(|source| RequestError::ConnectionFailed { host: host.to_owned(), source })?.to_bytes();
         Ok(Response::from_parts(parts, body))
     }
 }
@@ -175,7 +175,7 @@ impl Client {
 fn classify(host: &str, is_tls: bool, proxy: Option<&Intercept>, error: &legacy::Error) -> RequestError {
     let cause = root_cause(error);
     if !error.is_connect() {
-        return RequestError::Broken { host: host.to_owned(), source: cause.to_string().into() };
+        return RequestError::ConnectionFailed { host: host.to_owned(), source: cause.to_string().into() };
     }
 
     // A failed handshake with a proxy is wrapped in a tunnel error instead.

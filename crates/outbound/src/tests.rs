@@ -12,7 +12,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::*;
 
-const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 16 };
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(30), bytes: 16 };
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
 
 fn client(root: Option<&Path>, proxy: Option<String>) -> Client {
@@ -136,7 +136,7 @@ async fn a_proxy_that_rejects_the_credentials_is_reported() {
 async fn responses_are_limited_in_time_and_size() {
     let client = client(None, None);
     let (_idle_listener, address) = listen().await;
-    let limits = Limits { within: Duration::from_secs(1), ..LIMITS };
+    let limits = Limits { timeout: Duration::from_secs(1), ..LIMITS };
     let error = get_error(&client, &format!("http://{address}"), limits).await;
     assert_eq!(error, "127.0.0.1 did not respond within 1 s");
 

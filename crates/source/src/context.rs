@@ -47,7 +47,7 @@ pub struct Request<'a> {
     /// The directory to which the build's `path` is relative.
     pub directory: &'a Path,
     /// The root of an untrusted Git checkout. Nothing outside it is read.
-    pub within: Option<&'a Path>,
+    pub checkout_root: Option<&'a Path>,
 }
 
 /// Everything that a build reads, except for its arguments and secrets.
@@ -76,7 +76,7 @@ impl Context {
 
 /// Lists and hashes the context, and generates a Dockerfile if it has none.
 pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
-    let Request { service, build, directory, within } = request;
+    let Request { service, build, directory, checkout_root } = request;
     let root = request.resolve(&directory.join(&build.path)).map_err(|error| {
         SourceError::unreadable(&build.path, &error).fix("correct `path` in `[service.build]`; it names a directory")
     })?;
@@ -105,7 +105,7 @@ pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
         None => {
             let program = nixpacks::find(&std::env::var_os("PATH").unwrap_or_default())?;
             let cache_key = format!("{}_{}", service.project, service.service);
-            let is_untrusted = within.is_some();
+            let is_untrusted = checkout_root.is_some();
             let input = nixpacks::Input { root: &root, entries: &entries, args: &build.args, cache_key, is_untrusted };
             let nixpacks::Generated { dockerfile, files, summary } = nixpacks::generate(&program, &input)?;
             (dockerfile, files, Some(summary))
@@ -137,7 +137,7 @@ impl Request<'_> {
     /// Resolves the links in a path. Git's own files are not part of a checkout, because they may contain credentials.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let resolved = fs::canonicalize(path)?;
-        if let Some(checkout) = self.within {
+        if let Some(checkout) = self.checkout_root {
             let inner = resolved.strip_prefix(fs::canonicalize(checkout)?);
             if !inner.is_ok_and(|inner| inner.iter().all(|part| part != ".git")) {
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, "it is outside the repository"));
@@ -163,7 +163,7 @@ impl Request<'_> {
         dockerfile: Option<&str>,
         initial_patterns: &str,
     ) -> Result<tree::Entries, SourceError> {
-        let modes = if self.within.is_some() { Modes::Git } else { Modes::OnDisk };
+        let modes = if self.checkout_root.is_some() { Modes::Git } else { Modes::OnDisk };
         tree::list(root, &self.ignore_rules(root, name, dockerfile, initial_patterns)?, modes)
     }
 
@@ -208,7 +208,7 @@ impl Request<'_> {
         if dockerfile.is_none() {
             ignore.exclude(nixpacks::DIRECTORY);
         }
-        if self.within.is_some() {
+        if self.checkout_root.is_some() {
             ignore.exclude(".git");
         }
 
@@ -232,8 +232,8 @@ mod tests {
         }
     }
 
-    fn read_at(directory: &Path, build: &BuildSpec, within: Option<&Path>) -> Result<Context, SourceError> {
-        read(Request { service: &"shop/web".parse().unwrap(), build, directory, within })
+    fn read_at(directory: &Path, build: &BuildSpec, checkout_root: Option<&Path>) -> Result<Context, SourceError> {
+        read(Request { service: &"shop/web".parse().unwrap(), build, directory, checkout_root })
     }
 
     fn paths(context: &Context) -> String {

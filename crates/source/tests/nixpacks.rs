@@ -24,8 +24,8 @@ fn project(files: &[(&str, &str)]) -> TempDir {
     directory
 }
 
-fn read_at(directory: &Path, build: &BuildSpec, within: Option<&Path>) -> Result<Context, SourceError> {
-    read(Request { service: &"shop/web".parse().expect("a service name"), build, directory, within })
+fn read_at(directory: &Path, build: &BuildSpec, checkout_root: Option<&Path>) -> Result<Context, SourceError> {
+    read(Request { service: &"shop/web".parse().expect("a service name"), build, directory, checkout_root })
 }
 
 fn docker(arguments: &[&str], directory: &Path) -> String {
@@ -50,8 +50,8 @@ fn each_language_is_detected_and_generates_the_same_context_twice() {
         let directory = project(files);
         let directory = directory.path();
         assert!(detect(directory).is_some(), "{command}");
-        for within in [None, Some(directory)] {
-            let [first, second] = [(); 2].map(|()| read_at(directory, &BuildSpec::default(), within).unwrap());
+        for checkout_root in [None, Some(directory)] {
+            let [first, second] = [(); 2].map(|()| read_at(directory, &BuildSpec::default(), checkout_root).unwrap());
             assert_eq!(first.manifest, second.manifest, "{command}");
             let dockerfile = io::read_to_string(first.open(&first.manifest.dockerfile).unwrap()).unwrap();
             assert!(dockerfile.contains(command), "{dockerfile}");

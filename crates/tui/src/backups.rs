@@ -154,8 +154,8 @@ fn failure<B>(record: &Record<B>) -> Option<String> {
     if record.lost {
         return Some("not yet restored after the cluster was recreated".to_owned());
     }
-    let drill = record.drill.as_ref().and_then(|drill| drill.why.as_ref());
-    let failure = record.failure.as_ref().map(|failure| failure.why.clone());
+    let drill = record.drill.as_ref().and_then(|drill| drill.reason.as_ref());
+    let failure = record.failure.as_ref().map(|failure| failure.reason.clone());
     failure.or_else(|| drill.map(|reason| format!("cannot be restored: {reason}")))
 }
 

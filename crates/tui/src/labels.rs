@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use orca_model::diagnosis::phase_word;
+use orca_model::diagnosis::phase_label;
 use orca_model::human::age;
 use orca_model::report::replica::Phase;
 use orca_model::state::{Availability, NodeRole};
@@ -57,7 +57,7 @@ pub fn phase(replica: &ReplicaStatus) -> (Style, String) {
         Phase::Ready if replica.once => "running once",
         Phase::Ready if replica.leaving => "draining",
         Phase::Unknown => "unknown, no recent report",
-        phase => phase_word(phase),
+        phase => phase_label(phase),
     };
 
     (style, replica.pulling.map_or_else(|| label.to_owned(), |pulling| pulling.to_string()))
@@ -71,10 +71,10 @@ pub fn condition(node: &NodeStatus, since_last_report: Option<Duration>) -> (Sty
         NodeCondition::Suspect => (YELLOW, format!("unreachable{}", suffix)),
         NodeCondition::Dead => (RED, format!("dead{}", suffix)),
         NodeCondition::Unknown => (YELLOW, "unknown".to_owned()),
-        NodeCondition::Unheard => (YELLOW, "no report yet".to_owned()),
+        NodeCondition::NotReported => (YELLOW, "no report yet".to_owned()),
     };
 
-    match (node.duty, node.replicas) {
+    match (node.availability, node.replicas) {
         (Availability::Serve, _) => (style, label),
         (Availability::Drain, 0) => (YELLOW, format!("{label}, drained")),
         (Availability::Drain, _) => (YELLOW, format!("{label}, draining")),
@@ -85,10 +85,10 @@ pub fn condition(node: &NodeStatus, since_last_report: Option<Duration>) -> (Sty
 pub fn role(node: &NodeStatus) -> &'static str {
     match node.role {
         NodeRole::Agent => "agent",
-        NodeRole::Server if node.witness && node.leads => "witness, leads",
+        NodeRole::Server if node.witness && node.is_leader => "witness, leads",
         NodeRole::Server if node.witness && node.votes => "witness",
         NodeRole::Server if node.witness => "witness, no vote",
-        NodeRole::Server if node.leads => "server, leads",
+        NodeRole::Server if node.is_leader => "server, leads",
         NodeRole::Server if node.votes => "server",
         NodeRole::Server => "server, no vote",
     }

@@ -79,14 +79,14 @@ pub enum Load {
 /// An update from the cluster or the event loop.
 #[derive(Debug)]
 pub enum ModelUpdate {
-    Me(CurrentUser),
+    CurrentUser(CurrentUser),
     /// The full status, sent after each new connection.
     Status(Box<Status>),
     /// The changes since the previous update.
     Changed {
         generation: Generation,
         services: Vec<ServiceStatus>,
-        gone: Vec<ServiceName>,
+        removed: Vec<ServiceName>,
     },
     Nodes(Vec<NodeStatus>),
     /// `None` if the server does not report it.
@@ -118,7 +118,7 @@ pub enum ModelUpdate {
     /// A load failed, with the server's error message.
     Refused(Load, String),
     /// The server cannot be reached.
-    Lost(String),
+    ConnectionLost(String),
     /// A change was accepted.
     Done(String),
     /// A change was refused, or something else went wrong.
@@ -319,7 +319,7 @@ impl Model {
     pub fn resize(&mut self, width: u16, height: u16) {
         self.size = (width, height);
         self.text.rewrap(self.width());
-        self.settle();
+        self.sync_selection();
     }
 
     /// The open page, whose text the event loop supplies.
@@ -332,7 +332,7 @@ impl Model {
 
     pub fn write_page(&mut self, lines: Vec<Line<'static>>) {
         self.text.set(lines, self.width());
-        self.settle();
+        self.sync_selection();
     }
 
     /// The text width between the margins.
@@ -445,7 +445,7 @@ impl Model {
         self.deliveries = Loadable::Loading;
         self.metrics = None;
         self.refreshed_at = self.now;
-        self.settle();
+        self.sync_selection();
         exit_intent.into_iter().chain(self.view_request()).collect()
     }
 
@@ -576,11 +576,11 @@ impl Model {
         let view_state = self.current_view_mut();
         view_state.selected_index = index;
         view_state.selected = Some(key);
-        self.settle();
+        self.sync_selection();
     }
 
     /// Locates the selected row by its key and scrolls it into view.
-    pub fn settle(&mut self) {
+    pub fn sync_selection(&mut self) {
         let generated_text: Option<Vec<Line<'static>>> = match &self.current_view().view {
             View::Help => Some(help(self)),
             View::Report(report) => Some(report.lines.iter().map(|line| Line::raw(clean(line))).collect()),

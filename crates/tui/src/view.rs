@@ -219,7 +219,9 @@ impl Item<'_> {
                 any_contains(filter, &[&storage::backup_name(row).to_string(), &row.node, row.state.label().1])
                     || row.services.iter().any(|service| contains_name(service, filter))
             }
-            Item::Snapshot(_, snapshot) => any_contains(filter, &[snapshot.short_id(), &snapshot.manner()]),
+            Item::Snapshot(_, snapshot) => {
+                any_contains(filter, &[snapshot.short_id(), &snapshot.describe_consistency()])
+            }
             Item::Context(context) => any_contains(filter, &[&context.name]),
         }
     }
@@ -239,7 +241,7 @@ impl Item<'_> {
             },
             Item::Replica(_, replica) => match sort {
                 Sort::Name | Sort::Latency => 0,
-                Sort::State => u64::from(replica.failures) + u64::from(replica.trouble.is_some()),
+                Sort::State => u64::from(replica.failures) + u64::from(replica.current_error.is_some()),
                 Sort::Requests => u64::from(replica.in_flight.requests),
                 Sort::Errors => u64::from(replica.restarts),
                 Sort::Cpu => u64::from(replica.usage.cpu.0),

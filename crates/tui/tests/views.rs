@@ -28,8 +28,8 @@ fn name(text: &str) -> ServiceName {
 fn model(role: Role) -> Model {
     let mut model = Model::new(DisplayOptions { colour: false, date }, NOW);
     model.resize(80, 24);
-    model.learn(ModelUpdate::Me(CurrentUser { name: "alice".to_owned(), role, project: None }));
-    model.learn(ModelUpdate::Status(shop()));
+    model.apply_update(ModelUpdate::CurrentUser(CurrentUser { name: "alice".to_owned(), role, project: None }));
+    model.apply_update(ModelUpdate::Status(shop()));
     model
 }
 
@@ -124,10 +124,10 @@ fn the_main_screen_shows_the_current_findings() {
     let checks = vec![HealthCheck { name: "dns".to_owned(), outcome: CheckOutcome::Unknown, detail: String::new() }];
     let mut model = model(Role::Viewer);
 
-    model.learn(ModelUpdate::Health(Some(Health { findings, checks })));
+    model.apply_update(ModelUpdate::Health(Some(Health { findings, checks })));
     assert_eq!(banner_rows(&mut model, 24), "| critical  requests fail\n| warning   disk full\n| unknown   dns");
     assert_eq!(banner_rows(&mut model, 8), "| critical  requests fail\n| 2 more; type :findings");
-    model.learn(ModelUpdate::Health(Some(Health::default())));
+    model.apply_update(ModelUpdate::Health(Some(Health::default())));
     assert_eq!(banner_rows(&mut model, 24), "");
 }
 
@@ -296,7 +296,7 @@ fn events_are_listed_newest_first_without_duplicates() {
     let mut model = model(Role::Viewer);
     press(&mut model, ":events<enter>");
     let deployed = event(7, EventKind::Deployed, Some("shop/api"), "v5: image myorg/api:1.4.3");
-    model.learn(ModelUpdate::Events(vec![event(3, EventKind::NodeAlive, None, "n1 is back"), deployed.clone()]));
+    model.apply_update(ModelUpdate::Events(vec![event(3, EventKind::NodeAlive, None, "n1 is back"), deployed.clone()]));
 
     check(
         &mut model,
@@ -315,7 +315,7 @@ fn events_are_listed_newest_first_without_duplicates() {
 
     // An event repeated after a reconnect is not duplicated.
     let crash = event(9, EventKind::ReplicaExited, Some("shop/worker"), "r9 exited with code 1\x1b[2J");
-    model.learn(ModelUpdate::Events(vec![deployed, crash]));
+    model.apply_update(ModelUpdate::Events(vec![deployed, crash]));
     check(
         &mut model,
         8,
@@ -365,7 +365,7 @@ fn secrets_certificates_and_webhooks_are_listed() {
     assert_eq!(press(&mut model, ":secrets<enter>"), [Intent::Load(Load::Secrets)]);
 
     let url = secret("shop/DB_URL", &["shop/api", "shop/worker"]);
-    model.learn(ModelUpdate::Secrets(vec![url, secret("OLD", &[]), secret("AI_KEY", &[])]));
+    model.apply_update(ModelUpdate::Secrets(vec![url, secret("OLD", &[]), secret("AI_KEY", &[])]));
     check(
         &mut model,
         8,
@@ -383,10 +383,10 @@ fn secrets_certificates_and_webhooks_are_listed() {
 
     // An event invalidates the rows.
     let set = event(11, EventKind::SecretSet, None, "shop/DB_URL");
-    assert_eq!(model.learn(ModelUpdate::Events(vec![set])), [Intent::Load(Load::Secrets)]);
+    assert_eq!(model.apply_update(ModelUpdate::Events(vec![set])), [Intent::Load(Load::Secrets)]);
 
     press(&mut model, ":certs<enter>");
-    model.learn(ModelUpdate::Certificates(vec![CertificateRow {
+    model.apply_update(ModelUpdate::Certificates(vec![CertificateRow {
         host: "shop.example.com".to_owned(),
         services: vec![name("shop/api")],
         not_after: Some(NOW + std::time::Duration::from_secs(60 * 86_400)),
@@ -409,7 +409,7 @@ fn secrets_certificates_and_webhooks_are_listed() {
         "#]],
     );
 
-    model.learn(ModelUpdate::Webhooks(vec![operations::webhook()]));
+    model.apply_update(ModelUpdate::Webhooks(vec![operations::webhook()]));
     press(&mut model, ":webhooks<enter>");
     check(
         &mut model,
@@ -443,9 +443,9 @@ fn logs_are_followed_until_the_user_scrolls() {
     let selector = LogSelector { service: name("shop/api"), replica: None, past: false };
     assert_eq!(press(&mut model, "/api<enter>l"), [Intent::Read(selector.clone())]);
 
-    model.learn(ModelUpdate::Lines(selector.clone(), log_rows(30)));
+    model.apply_update(ModelUpdate::Lines(selector.clone(), log_rows(30)));
     // Lines for a previous log selector are ignored.
-    model.learn(ModelUpdate::Lines(LogSelector { past: true, ..selector.clone() }, log_rows(1)));
+    model.apply_update(ModelUpdate::Lines(LogSelector { past: true, ..selector.clone() }, log_rows(1)));
     check(
         &mut model,
         8,
@@ -462,7 +462,7 @@ fn logs_are_followed_until_the_user_scrolls() {
     );
 
     press(&mut model, "kkt");
-    model.learn(ModelUpdate::Lines(selector.clone(), log_rows(3)));
+    model.apply_update(ModelUpdate::Lines(selector.clone(), log_rows(3)));
     check(
         &mut model,
         8,
@@ -505,7 +505,7 @@ fn long_lines_with_wide_characters_are_truncated_or_wrapped() {
     press(&mut model, "l");
     let selector = LogSelector { service: name("blog/front"), replica: None, past: false };
     let text = format!("日本語のログ {}", "とても長い行です ".repeat(6));
-    model.learn(ModelUpdate::Lines(
+    model.apply_update(ModelUpdate::Lines(
         selector,
         vec![LogRow { at: NOW, replica: ReplicaId(1), stream: Stream::Out, text }],
     ));
@@ -624,7 +624,7 @@ fn nothing_is_changed_without_confirmation() {
     assert_eq!(press(&mut model, "s"), [Intent::Shell(name("shop/worker"), None)]);
 
     // The server's message is shown verbatim, on as many rows as needed.
-    model.learn(ModelUpdate::Failed(
+    model.apply_update(ModelUpdate::Failed(
         "token alice may not remove services of shop: its role is viewer; ask an administrator for a token with the \
          role deployer"
             .to_owned(),
@@ -734,9 +734,9 @@ fn help_lists_only_permitted_actions() {
 #[test]
 fn a_lost_connection_is_reported_with_its_age() {
     let mut model = model(Role::Viewer);
-    model.learn(ModelUpdate::Lost("no answer in time".to_owned()));
+    model.apply_update(ModelUpdate::ConnectionLost("no answer in time".to_owned()));
     model.tick(NOW + std::time::Duration::from_secs(21));
-    model.learn(ModelUpdate::Lost("nothing listens there".to_owned()));
+    model.apply_update(ModelUpdate::ConnectionLost("nothing listens there".to_owned()));
 
     check(
         &mut model,
@@ -751,7 +751,7 @@ fn a_lost_connection_is_reported_with_its_age() {
         "#]],
     );
 
-    model.learn(ModelUpdate::Status(shop()));
+    model.apply_update(ModelUpdate::Status(shop()));
     assert!(!render(&mut model, 80, 6).contains("no connection"));
 }
 
@@ -760,18 +760,18 @@ fn a_selected_row_stays_selected_wherever_it_moves() {
     let mut model = model(Role::Deployer);
     press(&mut model, "<down>");
     let new = world::service("a/first", "redis:7", 1, Vec::new());
-    model.learn(ModelUpdate::Changed {
+    model.apply_update(ModelUpdate::Changed {
         generation: Generation(9),
         services: vec![new],
-        gone: vec![name("blog/front")],
+        removed: vec![name("blog/front")],
     });
 
     assert_eq!(press(&mut model, "ry"), [Intent::Change(name("shop/api"), Change::Restart)]);
     // When the selected row disappears, the next one is selected.
-    model.learn(ModelUpdate::Changed {
+    model.apply_update(ModelUpdate::Changed {
         generation: Generation(10),
         services: Vec::new(),
-        gone: vec![name("shop/api")],
+        removed: vec![name("shop/api")],
     });
 
     assert_eq!(press(&mut model, "ry"), [Intent::Change(name("shop/web"), Change::Restart)]);
@@ -793,7 +793,7 @@ fn no_size_is_too_small_and_colours_can_be_disabled() {
         "r",
     ] {
         press(&mut model, keys);
-        model.learn(ModelUpdate::Lines(selector.clone(), log_rows(9)));
+        model.apply_update(ModelUpdate::Lines(selector.clone(), log_rows(9)));
         for width in (1..=30).chain([59, 60, 61, 79, 200]) {
             for height in [1, 2, 3, 4, 5, 7, 8, 24, 60] {
                 render(&mut model, width, height);
@@ -820,7 +820,7 @@ fn no_size_is_too_small_and_colours_can_be_disabled() {
 #[test]
 fn the_largest_cluster_is_filtered_and_sorted() {
     let mut model = model(Role::Viewer);
-    model.learn(ModelUpdate::Status(world::large(500, 4)));
+    model.apply_update(ModelUpdate::Status(world::large(500, 4)));
     press(&mut model, "R/project-3/<enter>");
     check(
         &mut model,

@@ -102,7 +102,7 @@ impl Client {
 
     /// Skips the current server, which responds but cannot serve the request. The next request goes to another one, if
     /// any responds. Returns whether any server has not been skipped yet.
-    pub fn pass_over(&self) -> bool {
+    pub fn skip_current_server(&self) -> bool {
         let mut skipped = lock(&self.skipped);
         if let Some((address, _)) = lock(&self.current).take() {
             skipped.push(address);
@@ -112,7 +112,7 @@ impl Client {
 
     /// Prepares for a new leader: the next request tries every server except the one in use, and also `new_addresses`.
     /// Servers that were skipped during the election may be the only ones left.
-    pub fn start_over(&self, new_addresses: &[SocketAddr]) {
+    pub fn reset_failover(&self, new_addresses: &[SocketAddr]) {
         {
             let mut addresses = lock(&self.addresses);
             for address in new_addresses {
@@ -123,7 +123,7 @@ impl Client {
         }
 
         lock(&self.skipped).clear();
-        self.pass_over();
+        self.skip_current_server();
     }
 
     fn current_connection(&self) -> Option<Connection> {
@@ -213,8 +213,8 @@ enum DialFailure {
 
 fn classify_failure(error: &DialError) -> DialFailure {
     match error {
-        DialError::Silent { .. } | DialError::Unreachable { .. } => DialFailure::Unknown,
-        DialError::Busy { .. } | DialError::Stranger { .. } => DialFailure::Transient,
+        DialError::TimedOut { .. } | DialError::Unreachable { .. } => DialFailure::Unknown,
+        DialError::Busy { .. } | DialError::Untrusted { .. } => DialFailure::Transient,
         // This state persists until an operator intervenes, so the caller should see the reason.
         DialError::Unavailable { .. } => DialFailure::Permanent,
         DialError::Refused { .. } | DialError::Incompatible { .. } => DialFailure::Permanent,

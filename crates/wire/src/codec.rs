@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 pub const MESSAGE_LENGTH_MAX: usize = 16 * 1024 * 1024;
 
 // Any configuration that the cluster accepts fits in a message to a node.
-const _: () = assert!(Limits::OURS.message_bytes() <= MESSAGE_LENGTH_MAX as u64);
+const _: () = assert!(Limits::CURRENT.message_bytes() <= MESSAGE_LENGTH_MAX as u64);
 
 /// Maximum raw bytes per frame. Longer data is split, so that messages can be interleaved.
 pub const RAW_LENGTH_MAX: usize = 64 * 1024;
@@ -152,7 +152,7 @@ impl Decoder {
     }
 
     /// The number of buffered bytes of an incomplete frame.
-    pub fn held(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.buffer.len()
     }
 

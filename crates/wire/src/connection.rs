@@ -116,7 +116,7 @@ impl Connection {
     }
 
     /// The negotiated protocol version and features.
-    pub fn agreed(&self) -> &Negotiated {
+    pub fn negotiated(&self) -> &Negotiated {
         &self.shared.negotiated
     }
 

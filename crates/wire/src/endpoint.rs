@@ -79,7 +79,7 @@ pub enum Access {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpectedPeer {
     /// Any node of the cluster.
-    Anyone,
+    AnyNode,
     /// Any node that is certified as a voter. Only voters may receive a token or send desired state.
     Control,
     Node(NodeId),
@@ -90,7 +90,7 @@ pub enum ExpectedPeer {
 impl fmt::Display for ExpectedPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ExpectedPeer::Anyone => f.write_str("a node"),
+            ExpectedPeer::AnyNode => f.write_str("a node"),
             ExpectedPeer::Control => f.write_str("a control node"),
             ExpectedPeer::Node(node) => write!(f, "node ID {}", node.0),
             ExpectedPeer::Raft(raft) => write!(f, "the voter with raft id {raft}"),
@@ -124,15 +124,15 @@ pub enum UntrustedPeer {
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     #[error("{address} does not respond")]
-    Silent { address: SocketAddr },
+    TimedOut { address: SocketAddr },
     #[error("cannot connect to {address}")]
     Unreachable {
         address: SocketAddr,
         #[source]
         source: StreamError,
     },
-    #[error("{address} cannot be trusted: {stranger}")]
-    Stranger { address: SocketAddr, stranger: UntrustedPeer },
+    #[error("{address} cannot be trusted: {untrusted_peer}")]
+    Untrusted { address: SocketAddr, untrusted_peer: UntrustedPeer },
     #[error("{address} denied access: {reason}")]
     Refused { address: SocketAddr, reason: String },
     #[error("{address} has too many connections")]
@@ -329,12 +329,12 @@ impl Endpoint {
         let opening = self.open(address, plane, expected, &access, verification_error.clone());
         match timeout(HANDSHAKE_DEADLINE, opening).await {
             Ok(opened) => opened.map_err(|error| match (error, verification_error.get()) {
-                (DialError::Unreachable { .. }, Some(stranger)) => {
-                    DialError::Stranger { address, stranger: stranger.clone() }
+                (DialError::Unreachable { .. }, Some(untrusted_peer)) => {
+                    DialError::Untrusted { address, untrusted_peer: untrusted_peer.clone() }
                 }
                 (error, _) => error,
             }),
-            Err(_) => Err(DialError::Silent { address }),
+            Err(_) => Err(DialError::TimedOut { address }),
         }
     }
 
@@ -409,7 +409,7 @@ fn to_dial_error(address: SocketAddr, error: ConnectionError) -> DialError {
         Some((code::BUSY, _)) => DialError::Busy { address },
         Some((code::UNAVAILABLE, reason)) => DialError::Unavailable { address, reason },
         Some((code::REFUSED | code::HELLO, reason)) => DialError::Refused { address, reason },
-        _ if matches!(error, ConnectionError::TimedOut) => DialError::Silent { address },
+        _ if matches!(error, ConnectionError::TimedOut) => DialError::TimedOut { address },
         _ => DialError::Unreachable { address, source: error.into() },
     }
 }
@@ -428,7 +428,7 @@ impl Listener {
     }
 
     /// Closes connections that were admitted but not yet accepted.
-    pub fn turn_away(&mut self, reason: &str) {
+    pub fn reject_pending(&mut self, reason: &str) {
         while let Ok(connection) = self.accepted.try_recv() {
             connection.close_with(code::UNAVAILABLE, reason);
         }
@@ -660,11 +660,11 @@ mod tests {
     use orca_model::time::Timestamp;
 
     use super::*;
-    use crate::identity::{Authority, KeyRequest};
+    use crate::identity::{CertificateAuthority, KeyRequest};
 
     const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-    fn node(authority: &Authority, number: u64, now: Timestamp) -> Identity {
+    fn node(authority: &CertificateAuthority, number: u64, now: Timestamp) -> Identity {
         let request = KeyRequest::generate();
         let issued = authority.issue_node(&request.request(), NodeId(number), None, now).unwrap();
         request.into_identity(&issued).unwrap()
@@ -680,11 +680,11 @@ mod tests {
         // Five partial messages of 13 MiB exceed the buffer limit of a connection; four do not.
         const PARTIAL_BYTES: usize = 13 * 1024 * 1024;
 
-        let authority = Authority::create(ClusterId(7), now());
+        let authority = CertificateAuthority::create(ClusterId(7), now());
         let (server, mut listener) =
             Endpoint::server(ANY_PORT, node(&authority, 1, now()), |_: &Caller<'_>| Ok(())).unwrap();
         let client = Endpoint::client(Access::Certificate(node(&authority, 2, now()))).unwrap();
-        let dialed = client.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
+        let dialed = client.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::AnyNode).await.unwrap();
         let accepted = listener.accept().await.unwrap();
 
         let mut sending = JoinSet::new();
@@ -706,7 +706,7 @@ mod tests {
         }
 
         let read = timeout(10 * NODE_IDLE_TIMEOUT, reading.join_next()).await.unwrap().unwrap().unwrap();
-        assert!(matches!(read, Err(StreamError::Crowded)), "{read:?}");
+        assert!(matches!(read, Err(StreamError::BufferLimitExceeded)), "{read:?}");
         let stop_code = timeout(NODE_IDLE_TIMEOUT, sending.join_next()).await.unwrap().unwrap().unwrap();
         assert_eq!(stop_code, Ok(Some(VarInt::from_u32(4))));
 
@@ -719,7 +719,7 @@ mod tests {
 
     /// Completes the QUIC handshake, but sends no hello.
     async fn handshake_only(client: &Endpoint, access: &Access, address: SocketAddr) -> quinn::Connection {
-        let tls = tls::client(access, Plane::Agent, ExpectedPeer::Anyone, Arc::default()).unwrap();
+        let tls = tls::client(access, Plane::Agent, ExpectedPeer::AnyNode, Arc::default()).unwrap();
         let config = quinn::ClientConfig::new(Arc::new(tls));
         let address = client.map_to_socket_family(address);
         client.shared.quinn.connect_with(config, address, "orca").unwrap().await.unwrap()
@@ -728,7 +728,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_without_a_timely_valid_hello_is_closed() {
         let now = now();
-        let authority = Authority::create(ClusterId(7), now);
+        let authority = CertificateAuthority::create(ClusterId(7), now);
         let (server, mut listener) =
             Endpoint::server(ANY_PORT, node(&authority, 1, now), |_: &Caller<'_>| Ok(())).unwrap();
         let address = server.local_address().unwrap();
@@ -747,7 +747,7 @@ mod tests {
         assert!(matches!(dropped, ConnectionError::ApplicationClosed(_)), "{dropped:?}");
         assert!(listener.accepted.try_recv().is_err());
 
-        let valid = client.dial(address, Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
+        let valid = client.dial(address, Plane::Agent, ExpectedPeer::AnyNode).await.unwrap();
         assert_eq!(listener.accept().await.unwrap().peer(), &Peer::Node { node: NodeId(2), raft: None });
         drop(valid);
         server.close("the test is over").await;

@@ -29,7 +29,7 @@ mod reset;
 pub mod seal;
 pub mod token;
 
-pub use self::ca::{Authority, AuthorityError, Issued, NODE_CERTIFICATE_LIFE, ServerCertificate};
+pub use self::ca::{CertificateAuthority, CertificateAuthorityError, Issued, NODE_CERTIFICATE_LIFE, ServerCertificate};
 use self::file::PrivateFileError;
 pub use self::reset::ResetKey;
 pub use self::seal::{SealError, SealingKey, key_context, seal, secret_context};
@@ -375,7 +375,7 @@ mod tests {
 
     const NOW: Timestamp = Timestamp(1_800_000_000_000);
 
-    fn node(authority: &Authority, node: u64, raft: Option<u64>) -> Identity {
+    fn node(authority: &CertificateAuthority, node: u64, raft: Option<u64>) -> Identity {
         let request = KeyRequest::generate();
         let issued = authority.issue_node(&request.request(), NodeId(node), raft, NOW).unwrap();
         request.into_identity(&issued).unwrap()
@@ -383,7 +383,7 @@ mod tests {
 
     #[test]
     fn a_certificate_identifies_its_holder() {
-        let authority = Authority::create(ClusterId(7), NOW);
+        let authority = CertificateAuthority::create(ClusterId(7), NOW);
         let worker = node(&authority, 3, None);
         assert_eq!(worker.peer(), &Peer::Node { node: NodeId(3), raft: None });
         assert_eq!(worker.cluster(), ClusterId(7));
@@ -402,13 +402,16 @@ mod tests {
 
     #[test]
     fn the_ca_is_restored_after_a_restart_and_signs_only_valid_requests() {
-        let authority = Authority::create(ClusterId(7), NOW);
-        let reopened = Authority::open(authority.certificate(), &authority.key()).unwrap();
+        let authority = CertificateAuthority::create(ClusterId(7), NOW);
+        let reopened = CertificateAuthority::open(authority.certificate(), &authority.key()).unwrap();
         assert_eq!((reopened.cluster(), reopened.fingerprint()), (ClusterId(7), authority.fingerprint()));
 
-        let other = Authority::create(ClusterId(7), NOW);
-        assert!(matches!(Authority::open(authority.certificate(), &other.key()), Err(AuthorityError::Mismatch)));
-        assert!(matches!(Authority::open(b"", &other.key()), Err(AuthorityError::Corrupt)));
+        let other = CertificateAuthority::create(ClusterId(7), NOW);
+        assert!(matches!(
+            CertificateAuthority::open(authority.certificate(), &other.key()),
+            Err(CertificateAuthorityError::Mismatch)
+        ));
+        assert!(matches!(CertificateAuthority::open(b"", &other.key()), Err(CertificateAuthorityError::Corrupt)));
 
         let mut request = KeyRequest::generate().request();
         let last = request.len() - 1;
@@ -420,7 +423,7 @@ mod tests {
     #[test]
     fn the_certificate_of_the_http_api_identifies_no_node() {
         let names = ["10.0.0.5", "::1", "orca.example.com", "not a name"].map(str::to_owned);
-        let issued = Authority::create(ClusterId(7), NOW).issue_server(&names, NOW);
+        let issued = CertificateAuthority::create(ClusterId(7), NOW).issue_server(&names, NOW);
         assert_eq!(certificate_info(&issued.chain[0]), None);
         let (_, parsed) = parse_x509_certificate(&issued.chain[0]).unwrap();
         assert_eq!(parsed.subject_alternative_name().unwrap().unwrap().value.general_names.len(), 3);
@@ -444,7 +447,8 @@ mod tests {
         prop_oneof![1 => prop::collection::vec(any::<u8>(), 0..200), 4 => changed]
     }
 
-    static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| Authority::create(ClusterId(7), NOW));
+    static AUTHORITY: LazyLock<CertificateAuthority> =
+        LazyLock::new(|| CertificateAuthority::create(ClusterId(7), NOW));
     static REQUEST: LazyLock<Vec<u8>> = LazyLock::new(|| KeyRequest::generate().request());
     static ISSUED: LazyLock<Issued> =
         LazyLock::new(|| AUTHORITY.issue_node(&REQUEST, NodeId(1), Some(1), NOW).unwrap());
@@ -464,13 +468,13 @@ mod tests {
         fn parsing_a_corrupted_certificate_never_panics(certificate in corrupted(&ISSUED.certificate.0)) {
             let _ = certificate_info(&certificate);
             let _ = ca::fingerprint(&certificate);
-            let _ = Authority::open(&certificate, &AUTHORITY.key());
+            let _ = CertificateAuthority::open(&certificate, &AUTHORITY.key());
         }
     }
 
     #[test]
     fn a_certificate_for_another_key_is_refused() {
-        let authority = Authority::create(ClusterId(7), NOW);
+        let authority = CertificateAuthority::create(ClusterId(7), NOW);
         let issued = authority.issue_node(&KeyRequest::generate().request(), NodeId(1), None, NOW).unwrap();
         let error = KeyRequest::generate().into_identity(&issued).unwrap_err();
         assert!(matches!(error, IdentityError::Issued(InvalidIdentity::KeyMismatch)));
@@ -485,7 +489,7 @@ mod tests {
         let load = |expected, now| Identity::load(path, expected, now).map(|identity| identity.peer().clone());
         assert!(load(None, NOW).unwrap_err().to_string().contains("--data-dir"));
 
-        let voter = node(&Authority::create(ClusterId(7), NOW), 4, Some(9));
+        let voter = node(&CertificateAuthority::create(ClusterId(7), NOW), 4, Some(9));
         voter.save(path).unwrap();
         voter.save(path).unwrap();
         let mode = std::fs::metadata(path.join(FILE)).unwrap().permissions().mode();

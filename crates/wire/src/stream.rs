@@ -58,15 +58,15 @@ pub enum StreamError {
     #[error("the peer failed while handling this request; see its log")]
     Panicked,
     #[error("the peer could not parse the message")]
-    NotUnderstood,
+    RejectedAsMalformed,
     #[error("the stream closed before the response arrived")]
     Ended,
     #[error("the peer sent an invalid message")]
     Malformed(#[source] FrameError),
-    #[error("the peer sent {got} instead of {wanted}")]
-    Unexpected { got: &'static str, wanted: &'static str },
+    #[error("the peer sent {got} instead of {expected}")]
+    Unexpected { got: &'static str, expected: &'static str },
     #[error("too many large messages are arriving concurrently on this connection")]
-    Crowded,
+    BufferLimitExceeded,
     #[error("cannot send the message")]
     Encode(#[from] EncodeError),
     #[error("the peer closed the connection: {0}")]
@@ -119,9 +119,9 @@ pub enum RelayError {
 
 fn error_from_reset_code(error_code: VarInt) -> StreamError {
     match error_code {
-        code::MALFORMED => StreamError::NotUnderstood,
+        code::MALFORMED => StreamError::RejectedAsMalformed,
         code::PANICKED => StreamError::Panicked,
-        code::BUFFER_LIMIT => StreamError::Crowded,
+        code::BUFFER_LIMIT => StreamError::BufferLimitExceeded,
         _ => StreamError::Cancelled,
     }
 }
@@ -223,7 +223,7 @@ impl Stream {
 
     /// Allows the local or remote reader to pause for as long as a user may be away. The stream does not count as
     /// stuck, and its unread data does not reduce the window of the connection's other streams.
-    pub fn may_rest(&mut self) {
+    pub fn allow_long_pauses(&mut self) {
         self.sender.stall_timeout = LONG_PAUSE_TIMEOUT;
         self.receiver.extra_window.get_or_insert_with(|| ExtraWindow::new(&self.receiver.shared_state));
     }
@@ -267,7 +267,7 @@ impl Stream {
 
     /// Forwards one direction of another stream frame by frame without decoding, including its end. `has_relayed`
     /// becomes true with the first frame.
-    pub async fn pass_on(from: &mut Receiver, to: &mut Sender, has_relayed: &mut bool) -> Result<(), RelayError> {
+    pub async fn relay_frames(from: &mut Receiver, to: &mut Sender, has_relayed: &mut bool) -> Result<(), RelayError> {
         while let Some(frame) = from.next_frame().await.map_err(RelayError::From)? {
             *has_relayed = true;
             to.send_frame(&frame).await.map_err(RelayError::To)?;
@@ -281,7 +281,7 @@ impl Stream {
     }
 
     /// Sends the last message and finishes the stream.
-    pub async fn answer<T: Serialize>(mut self, message: &T) -> Result<(), StreamError> {
+    pub async fn respond<T: Serialize>(mut self, message: &T) -> Result<(), StreamError> {
         self.send(message).await?;
         self.finish().await
     }
@@ -291,7 +291,7 @@ impl Stream {
         if matches!(next, Err(StreamError::Malformed(_) | StreamError::Unexpected { .. })) {
             self.sender.abort(code::MALFORMED);
         }
-        if matches!(next, Err(StreamError::Crowded)) {
+        if matches!(next, Err(StreamError::BufferLimitExceeded)) {
             self.sender.abort(code::BUFFER_LIMIT);
         }
         next
@@ -338,7 +338,7 @@ impl Sender {
     }
 
     /// Sets how long the peer may read nothing.
-    pub fn set_stall(&mut self, stall_timeout: Duration) {
+    pub fn set_stall_timeout(&mut self, stall_timeout: Duration) {
         self.stall_timeout = stall_timeout;
     }
 
@@ -449,7 +449,7 @@ impl Receiver {
 
     fn unexpected(&mut self, got: &'static str, expected: &'static str) -> StreamError {
         self.stop_reading();
-        StreamError::Unexpected { got, wanted: expected }
+        StreamError::Unexpected { got, expected }
     }
 
     fn stop_reading(&mut self) {
@@ -470,14 +470,14 @@ impl Receiver {
     /// Updates the connection's total with the number of bytes buffered in the decoder.
     fn update_buffered_bytes(&mut self) -> Result<(), StreamError> {
         let before = self.buffered_bytes;
-        let after = self.decoder.held();
+        let after = self.decoder.buffered_bytes();
         self.buffered_bytes = after;
         self.shared_state.buffered_bytes.fetch_add(after, Ordering::Relaxed);
 
         let total = self.shared_state.buffered_bytes.fetch_sub(before, Ordering::Relaxed) - before;
         if after > before && total > BUFFERED_BYTES_MAX {
             self.abort(code::BUFFER_LIMIT);
-            return Err(StreamError::Crowded);
+            return Err(StreamError::BufferLimitExceeded);
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use orca_model::id::{ClusterId, NodeId};
 use orca_model::time::Timestamp;
 use orca_wire::client::ClientError;
 use orca_wire::endpoint::{Caller, DialError, UntrustedPeer};
-use orca_wire::identity::{Authority, Identity, KeyRequest, SealingKey, Token};
+use orca_wire::identity::{CertificateAuthority, Identity, KeyRequest, SealingKey, Token};
 use orca_wire::stream::{Item, StreamError};
 use orca_wire::{Access, Client, Connection, Endpoint, ExpectedPeer, Listener, Peer, Plane, Rejection, Stream};
 use serde::{Deserialize, Serialize};
@@ -28,21 +28,21 @@ fn now() -> Timestamp {
     Timestamp(since_epoch.as_millis() as u64)
 }
 
-fn authority() -> Authority {
-    Authority::create(ClusterId(7), now())
+fn authority() -> CertificateAuthority {
+    CertificateAuthority::create(ClusterId(7), now())
 }
 
-fn node_at(authority: &Authority, node: u64, raft: Option<u64>, at: Timestamp) -> Identity {
+fn node_at(authority: &CertificateAuthority, node: u64, raft: Option<u64>, at: Timestamp) -> Identity {
     let request = KeyRequest::generate();
     let issued = authority.issue_node(&request.request(), NodeId(node), raft, at).unwrap();
     request.into_identity(&issued).unwrap()
 }
 
-fn node(authority: &Authority, node: u64, raft: Option<u64>) -> Identity {
+fn node(authority: &CertificateAuthority, node: u64, raft: Option<u64>) -> Identity {
     node_at(authority, node, raft, now())
 }
 
-fn user(authority: &Authority) -> Identity {
+fn user(authority: &CertificateAuthority) -> Identity {
     let request = KeyRequest::generate();
     let token = Token::create(authority.fingerprint());
     let issued = authority.issue_user(&request.request(), token.id, Duration::from_secs(3600), now()).unwrap();
@@ -90,7 +90,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 async fn handle_request(request: TestRequest, mut stream: Stream, events: mpsc::UnboundedSender<&'static str>) {
     match request {
-        TestRequest::Double(number) => stream.answer(&(number * 2)).await.unwrap(),
+        TestRequest::Double(number) => stream.respond(&(number * 2)).await.unwrap(),
         TestRequest::Count(to) => {
             for number in 0..to {
                 if stream.send(&number).await.is_err() {
@@ -114,8 +114,8 @@ async fn handle_request(request: TestRequest, mut stream: Stream, events: mpsc::
             events.send("closed").unwrap();
         }
         TestRequest::Flood => {
-            stream.sender.set_stall(Duration::from_millis(1));
-            stream.may_rest();
+            stream.sender.set_stall_timeout(Duration::from_millis(1));
+            stream.allow_long_pauses();
             for chunk in 0..2 * CHUNKS_PER_WINDOW {
                 stream.send_bytes(&[0; CHUNK_BYTES]).await.unwrap();
                 if chunk + 1 == CHUNKS_PER_WINDOW {
@@ -159,7 +159,7 @@ async fn a_request_gets_a_response_and_both_sides_are_authenticated() {
 #[tokio::test]
 async fn every_certificate_opens_its_own_planes_only() {
     let authority = authority();
-    let other_ca = Authority::create(ClusterId(7), now());
+    let other_ca = CertificateAuthority::create(ClusterId(7), now());
     let token = Token::create(authority.fingerprint());
     let past_lifetime = Duration::from_secs(8 * 24 * 3600);
     let (_server, _listener, address) = server(node(&authority, 1, Some(1)));
@@ -185,7 +185,7 @@ async fn every_certificate_opens_its_own_planes_only() {
 
     for (name, access, allowed_planes) in credentials {
         for plane in Plane::ALL {
-            let dialed = dial(access.clone(), address, plane, ExpectedPeer::Anyone).await;
+            let dialed = dial(access.clone(), address, plane, ExpectedPeer::AnyNode).await;
             assert_eq!(dialed.is_ok(), allowed_planes.contains(&plane), "{name} on the {plane} plane: {dialed:?}");
         }
     }
@@ -198,8 +198,11 @@ async fn a_server_with_an_expired_certificate_is_not_trusted() {
     let (_server, _listener, address) = server(node_at(&authority, 1, Some(1), now() - past_lifetime));
     let token = Access::Token(Token::create(authority.fingerprint()));
     for access in [token, Access::Certificate(user(&authority))] {
-        let error = dial(access, address, Plane::Client, ExpectedPeer::Anyone).await.unwrap_err();
-        assert!(matches!(&error, DialError::Stranger { stranger: UntrustedPeer::TooLate { .. }, .. }), "{error:?}");
+        let error = dial(access, address, Plane::Client, ExpectedPeer::AnyNode).await.unwrap_err();
+        assert!(
+            matches!(&error, DialError::Untrusted { untrusted_peer: UntrustedPeer::TooLate { .. }, .. }),
+            "{error:?}"
+        );
     }
 }
 
@@ -215,13 +218,13 @@ async fn the_admission_policy_decides_on_a_token_and_its_reason_reaches_the_clie
     let (server, mut listener) = Endpoint::server(ANY_PORT, node(&authority, 1, Some(1)), admit).unwrap();
     let address = server.local_address().unwrap();
 
-    let connection = dial(Access::Token(valid.clone()), address, Plane::Client, ExpectedPeer::Anyone).await.unwrap();
+    let connection = dial(Access::Token(valid.clone()), address, Plane::Client, ExpectedPeer::AnyNode).await.unwrap();
     assert!(!connection.is_closed());
     let accepted = listener.accept().await.unwrap();
     assert_eq!((accepted.peer(), accepted.token()), (&Peer::Anonymous, Some(&valid.id)));
 
     let other = Token::create(authority.fingerprint());
-    let error = dial(Access::Token(other), address, Plane::Client, ExpectedPeer::Anyone).await.unwrap_err();
+    let error = dial(Access::Token(other), address, Plane::Client, ExpectedPeer::AnyNode).await.unwrap_err();
     assert!(matches!(&error, DialError::Refused { reason, .. } if reason.contains("used up")), "{error:?}");
 }
 
@@ -240,8 +243,8 @@ async fn a_token_is_never_sent_to_a_server_of_another_ca() {
 
     let token = Token::create(real.fingerprint());
     let address = server.local_address().unwrap();
-    let error = dial(Access::Token(token), address, Plane::Client, ExpectedPeer::Anyone).await.unwrap_err();
-    assert!(matches!(error, DialError::Stranger { stranger: UntrustedPeer::OtherCa, .. }), "{error:?}");
+    let error = dial(Access::Token(token), address, Plane::Client, ExpectedPeer::AnyNode).await.unwrap_err();
+    assert!(matches!(error, DialError::Untrusted { untrusted_peer: UntrustedPeer::OtherCa, .. }), "{error:?}");
     assert_eq!(admission_count.load(Ordering::Relaxed), 0);
 }
 
@@ -261,7 +264,8 @@ async fn a_node_that_is_not_a_voter_cannot_impersonate_a_control_node() {
     for (access, plane) in [(agent, Plane::Agent), (token, Plane::Client)] {
         let client = Client::new(Endpoint::client(access).unwrap(), plane, vec![address]);
         let error = client.connection(Duration::from_secs(2)).await.unwrap_err();
-        let ClientError::Dial(DialError::Stranger { stranger: UntrustedPeer::Other { expected, .. }, .. }) = error
+        let ClientError::Dial(DialError::Untrusted { untrusted_peer: UntrustedPeer::Other { expected, .. }, .. }) =
+            error
         else {
             panic!("{error:?}");
         };
@@ -275,13 +279,16 @@ async fn the_responding_node_must_be_the_expected_peer() {
     let authority = authority();
     let (_server, _listener, address) = server(node(&authority, 1, Some(10)));
     let credential = || Access::Certificate(node(&authority, 2, Some(20)));
-    for matching in [ExpectedPeer::Anyone, ExpectedPeer::Node(NodeId(1)), ExpectedPeer::Raft(10)] {
+    for matching in [ExpectedPeer::AnyNode, ExpectedPeer::Node(NodeId(1)), ExpectedPeer::Raft(10)] {
         dial(credential(), address, Plane::Peer, matching).await.unwrap();
     }
 
     for mismatched in [ExpectedPeer::Node(NodeId(2)), ExpectedPeer::Raft(20)] {
         let error = dial(credential(), address, Plane::Peer, mismatched).await.unwrap_err();
-        assert!(matches!(&error, DialError::Stranger { stranger: UntrustedPeer::Other { .. }, .. }), "{error:?}");
+        assert!(
+            matches!(&error, DialError::Untrusted { untrusted_peer: UntrustedPeer::Other { .. }, .. }),
+            "{error:?}"
+        );
     }
 
     let text = dial(credential(), address, Plane::Peer, ExpectedPeer::Raft(20)).await.unwrap_err().to_string();
@@ -295,11 +302,11 @@ async fn a_renewed_certificate_is_used_immediately_and_open_connections_stay_ope
     let authority = authority();
     let (server, mut listener, address) = server(node(&authority, 1, Some(1)));
     let client = Endpoint::client(Access::Certificate(node(&authority, 2, None))).unwrap();
-    let before = client.dial(address, Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
+    let before = client.dial(address, Plane::Agent, ExpectedPeer::AnyNode).await.unwrap();
     server.renew(node(&authority, 1, Some(11))).unwrap();
     client.renew(node(&authority, 3, None)).unwrap();
 
-    let after = client.dial(address, Plane::Agent, ExpectedPeer::Anyone).await.unwrap();
+    let after = client.dial(address, Plane::Agent, ExpectedPeer::AnyNode).await.unwrap();
     assert_eq!(before.peer(), &Peer::Node { node: NodeId(1), raft: Some(1) });
     assert_eq!(after.peer(), &Peer::Node { node: NodeId(1), raft: Some(11) });
     assert!(!before.is_closed());
@@ -366,7 +373,7 @@ async fn paused_streams_lose_no_data_and_do_not_block_other_streams() {
     let mut paused = Vec::new();
     for _ in 0..PAUSED_COUNT {
         let mut stream = served.connection.open(&TestRequest::Flood).await.unwrap();
-        stream.may_rest();
+        stream.allow_long_pauses();
         paused.push(stream);
     }
 
@@ -407,7 +414,7 @@ async fn a_failed_stream_does_not_affect_the_others() {
     let mut valid = served.connection.open(&TestRequest::Echo).await.unwrap();
 
     let malformed = served.connection.request::<_, u64>(&"neither of the requests", TIMEOUT).await;
-    assert!(matches!(malformed, Err(StreamError::NotUnderstood)), "{malformed:?}");
+    assert!(matches!(malformed, Err(StreamError::RejectedAsMalformed)), "{malformed:?}");
     let panicked = served.connection.request::<_, u64>(&TestRequest::Panic, TIMEOUT).await;
     assert!(matches!(panicked, Err(StreamError::Panicked)), "{panicked:?}");
 
@@ -429,11 +436,11 @@ async fn closing_a_connection_sends_the_reason_to_the_peer() {
 }
 
 async fn respond_with(number: u64, stream: Stream) {
-    stream.answer(&number).await.unwrap();
+    stream.respond(&number).await.unwrap();
 }
 
 /// A server that responds to every request with its number.
-fn numbered_server(authority: &Authority, number: u64) -> (Endpoint, SocketAddr) {
+fn numbered_server(authority: &CertificateAuthority, number: u64) -> (Endpoint, SocketAddr) {
     let (endpoint, mut listener, address) = server(node(authority, number, Some(number)));
     tokio::spawn(async move {
         while let Some(connection) = listener.accept().await {
@@ -477,9 +484,9 @@ async fn a_skipped_server_is_not_used_while_another_remains() {
     let client = Client::new(endpoint, Plane::Client, vec![first_address, second_address]);
 
     assert_eq!(client.request::<_, u64>(&(), TIMEOUT).await.unwrap(), 1);
-    assert!(client.pass_over(), "the second is left");
+    assert!(client.skip_current_server(), "the second is left");
     assert_eq!(client.request::<_, u64>(&(), TIMEOUT).await.unwrap(), 2);
-    assert!(!client.pass_over(), "none is left");
+    assert!(!client.skip_current_server(), "none is left");
     client.request::<_, u64>(&(), TIMEOUT).await.expect("skipped servers are used when no other remains");
 }
 
@@ -576,7 +583,7 @@ async fn an_unreachable_agent_is_detected_within_the_idle_timeout() {
     let authority = authority();
     let (_server, mut listener, address) = server(node(&authority, 1, Some(1)));
     let (relayed, enabled) = relay(address).await;
-    let dialed = dial(Access::Certificate(node(&authority, 2, None)), relayed, Plane::Agent, ExpectedPeer::Anyone);
+    let dialed = dial(Access::Certificate(node(&authority, 2, None)), relayed, Plane::Agent, ExpectedPeer::AnyNode);
     let dialed = dialed.await.unwrap();
     let accepted = listener.accept().await.unwrap();
     enabled.send_replace(false);
@@ -642,7 +649,7 @@ async fn dropping_a_pipe_is_a_reset_and_not_eof() {
     assert_eq!(error.await.unwrap().kind(), std::io::ErrorKind::ConnectionReset);
 }
 
-fn mesh_endpoint(authority: &Authority, number: u64) -> (Endpoint, Listener) {
+fn mesh_endpoint(authority: &CertificateAuthority, number: u64) -> (Endpoint, Listener) {
     let reset_key = SealingKey::generate().reset_key();
     Endpoint::mesh(ANY_PORT, &reset_key, node(authority, number, None), |_: &Caller<'_>| Ok(())).unwrap()
 }
@@ -659,8 +666,11 @@ async fn the_mesh_admits_only_cluster_nodes_and_has_its_own_port() {
     assert!(!dialed.is_closed());
 
     let mismatched = near.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(3))).await.unwrap_err();
-    assert!(matches!(mismatched, DialError::Stranger { stranger: UntrustedPeer::Other { .. }, .. }), "{mismatched}");
-    let foreign_node = node(&Authority::create(ClusterId(8), now()), 1, None);
+    assert!(
+        matches!(mismatched, DialError::Untrusted { untrusted_peer: UntrustedPeer::Other { .. }, .. }),
+        "{mismatched}"
+    );
+    let foreign_node = node(&CertificateAuthority::create(ClusterId(8), now()), 1, None);
     for access in [Access::Certificate(foreign_node), Access::Certificate(user(&authority))] {
         assert!(dial(access, address, Plane::Mesh, ExpectedPeer::Node(NodeId(2))).await.is_err());
     }

@@ -10,8 +10,8 @@ use ipnet::IpNet;
 use orca_ebpf::maglev::{self, Index, Member, SLOTS, Slot};
 use orca_ebpf::spread::{self, Shares};
 use orca_ebpf::{
-    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, DISTANT_WORDS, Endpoint, Family, Front, LOCAL_MAX, Port, Protocol,
-    SERVICES_MAX, Service, gcra,
+    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, EXTERNAL_BLOCK_WORDS, Endpoint, Family, Frontend, LOCAL_MAX, Port,
+    Protocol, SERVICES_MAX, Service, gcra,
 };
 
 use super::network::Network;
@@ -27,7 +27,7 @@ pub struct MapContents {
     /// The indices of removed backends. Tracked connections may still refer to them, so they are not reused yet.
     pub retired: BTreeSet<Index>,
     /// The frontend address that most clients of each container see.
-    pub default_fronts: BTreeMap<Endpoint, Front>,
+    pub default_fronts: BTreeMap<Endpoint, Frontend>,
     pub allowed: BTreeSet<Prefix<Allowed>>,
     /// The scope of each known network: `OWN`, `INSIDE` or `NODE`.
     pub scopes: BTreeMap<Prefix<Address>, u32>,
@@ -107,7 +107,7 @@ pub struct HostNetwork {
     /// The scope of each known network: `OWN`, `INSIDE` or `NODE`.
     pub scopes: BTreeMap<Prefix<Address>, u32>,
     /// The default frontend for clients, keyed by whether it is IPv6. The port is not set.
-    pub fronts: BTreeMap<bool, Front>,
+    pub fronts: BTreeMap<bool, Frontend>,
     /// The host's ends of the containers' veth pairs.
     pub veths: BTreeMap<IpAddr, u32>,
     /// Other nodes that the kernel can send clients to.
@@ -157,7 +157,7 @@ impl HostNetwork {
         for device in external {
             for assigned in network.addresses.iter().filter(|assigned| assigned.device == *device && assigned.is_main) {
                 let address = assigned.network.addr();
-                fronts.entry(address.is_ipv6()).or_insert(Front {
+                fronts.entry(address.is_ipv6()).or_insert(Frontend {
                     address: from_ip(address),
                     port: Port::default(),
                     device: *device,
@@ -227,16 +227,21 @@ pub fn plan(
 
         for backend in backends(exposed, port) {
             let endpoint = endpoint(backend.address, port);
-            let (Some(device), Some(front)) = (host.veths.get(&backend.address.ip()), fronts.get(&endpoint)) else {
+            let (Some(device), Some(frontend)) = (host.veths.get(&backend.address.ip()), fronts.get(&endpoint)) else {
                 continue;
             };
 
             let backend_index =
                 assign_index(backend.id, endpoint).ok_or(ApplyError::TooManyBackends { max: BACKENDS_MAX - 1 })?;
-            let entry =
-                orca_ebpf::Backend { id: backend.id, endpoint, device: *device, front: *front, service: service_index };
+            let entry = orca_ebpf::Backend {
+                id: backend.id,
+                endpoint,
+                device: *device,
+                frontend: *frontend,
+                service: service_index,
+            };
             new.backends.insert(backend_index, entry);
-            new.default_fronts.insert(endpoint, *front);
+            new.default_fronts.insert(endpoint, *frontend);
             live.insert(backend_index);
 
             if !backend.draining {
@@ -266,12 +271,12 @@ pub fn plan(
                 let endpoint = Endpoint { address: from_ip(node.address), port };
                 let Some(backend_index) = assign_index(node.id, endpoint) else { break };
 
-                let front = Front { address: from_ip(next_hop.from), mtu: next_hop.mtu, ..Front::default() };
+                let frontend = Frontend { address: from_ip(next_hop.from), mtu: next_hop.mtu, ..Frontend::default() };
                 let entry = orca_ebpf::Backend {
                     id: node.id,
                     endpoint,
                     device: next_hop.device,
-                    front,
+                    frontend,
                     service: service_index,
                 };
                 new.backends.insert(backend_index, entry);
@@ -306,12 +311,12 @@ pub fn plan(
                 | flag(!exposed.from.is_empty(), Service::RESTRICTED)
                 | flag(is_local, Service::LOCAL)
                 | flag(may_be_relayed, Service::RELAYED),
-            packet_gap: gcra::gap(exposed.packets_per_second),
-            connection_gap: gcra::gap(exposed.connections_per_second),
+            packet_interval: gcra::interval(exposed.packets_per_second),
+            connection_interval: gcra::interval(exposed.connections_per_second),
             address: host
                 .fronts
                 .get(&(port.version == Family::V6.version()))
-                .map_or(Address::default(), |front| front.address),
+                .map_or(Address::default(), |frontend| frontend.address),
         };
         new.services.insert(port, BalancedPort { service, slots, shares, live, members: Some(members) });
 
@@ -365,11 +370,11 @@ fn ring(
         |unchanged| unchanged.slots.map(Slot::current),
     );
 
-    let follow = |number: usize| {
+    let next_slot = |number: usize| {
         let before: Slot = before.map_or(Slot::default(), |before| before.slots[number]);
-        maglev::follow(before, current[number], |index| live.contains(&index), |index| is_elsewhere(number, index))
+        maglev::next_slot(before, current[number], |index| live.contains(&index), |index| is_elsewhere(number, index))
     };
-    Ring::new(std::array::from_fn(follow))
+    Ring::new(std::array::from_fn(next_slot))
 }
 
 /// Divides new clients between the local containers and the nodes. `node_indices` has the backend index of each node
@@ -386,7 +391,7 @@ fn shares(local_weight: u32, nodes: &[Node], node_indices: &BTreeMap<u64, Index>
 
 /// Computes [`MapContents::distant`].
 fn distant(scopes: &BTreeMap<Prefix<Address>, u32>) -> Vec<u64> {
-    let mut words = vec![u64::MAX; DISTANT_WORDS as usize];
+    let mut words = vec![u64::MAX; EXTERNAL_BLOCK_WORDS as usize];
     for prefix in scopes.keys() {
         let IpAddr::V4(address) = to_ip(prefix.of) else { continue };
         let first = u32::from(address) >> 16;
@@ -428,16 +433,16 @@ fn default_fronts(
     old: &MapContents,
     exposed: &BTreeMap<Port, &Exposed>,
     host: &HostNetwork,
-) -> BTreeMap<Endpoint, Front> {
+) -> BTreeMap<Endpoint, Frontend> {
     let mut fronts = BTreeMap::new();
 
     for (port, exposed) in exposed {
         for backend in backends(exposed, *port) {
             let endpoint = endpoint(backend.address, *port);
-            let Some(front) = host.fronts.get(&backend.address.is_ipv6()) else { continue };
-            let was_default = old.default_fronts.get(&endpoint).is_some_and(|front| front.port == *port);
+            let Some(frontend) = host.fronts.get(&backend.address.is_ipv6()) else { continue };
+            let was_default = old.default_fronts.get(&endpoint).is_some_and(|frontend| frontend.port == *port);
             if was_default || !fronts.contains_key(&endpoint) {
-                fronts.insert(endpoint, Front { port: *port, ..*front });
+                fronts.insert(endpoint, Frontend { port: *port, ..*frontend });
             }
         }
     }
@@ -482,7 +487,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-    use orca_ebpf::{Front, Protocol, Service};
+    use orca_ebpf::{Frontend, Protocol, Service};
 
     use super::{HostNetwork, MapContents, NextHop, TrackedConnections, distant, plan, prefix};
     use crate::l4::{Backend, Exposed, Node};
@@ -510,7 +515,7 @@ mod tests {
     fn host_network(mtu: u32) -> HostNetwork {
         let next_hop = NextHop { device: 2, from: Ipv4Addr::new(192, 0, 2, 1).into(), mtu, client_mtu: 1500 };
         HostNetwork {
-            fronts: BTreeMap::from([(false, Front { device: 2, ..Front::default() })]),
+            fronts: BTreeMap::from([(false, Frontend { device: 2, ..Frontend::default() })]),
             veths: BTreeMap::from([1, 2].map(|id| (IpAddr::from([10, 9, 0, id]), 7))),
             next_hops: BTreeMap::from([(NODE.into(), next_hop)]),
             ..HostNetwork::default()
@@ -540,7 +545,7 @@ mod tests {
         for (protocol, mtus) in [(Protocol::Tcp, vec![1450]), (Protocol::Udp, vec![])] {
             let exposed = [Exposed { protocol, ..exposed(&[]) }];
             let contents = plan(&MapContents::default(), &exposed, &host_network(1450), None).unwrap();
-            assert_eq!(contents.backends.values().map(|node| node.front.mtu).collect::<Vec<_>>(), mtus);
+            assert_eq!(contents.backends.values().map(|node| node.frontend.mtu).collect::<Vec<_>>(), mtus);
         }
     }
 
@@ -558,7 +563,7 @@ mod tests {
     fn next(contents: &mut MapContents, backends: &[(u64, bool)]) -> (Vec<usize>, usize) {
         let exposed = [exposed(backends)];
         let host = HostNetwork {
-            fronts: BTreeMap::from([(false, Front { device: 2, ..Front::default() })]),
+            fronts: BTreeMap::from([(false, Frontend { device: 2, ..Frontend::default() })]),
             veths: exposed[0].backends.iter().map(|backend| (backend.address.ip(), 7)).collect(),
             ..HostNetwork::default()
         };

@@ -15,9 +15,10 @@ use orca_ebpf::maglev::{Index, SLOTS, Slot};
 use orca_ebpf::spread::Shares;
 use orca_ebpf::steady::{self, LocalPort};
 use orca_ebpf::{
-    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Backend, Counts, DISTANT_WORDS, EXPOSED_WORDS, Endpoint, Ends,
-    FLEETING_MAX, Family, Flow, Front, Inner, PLACES_MAX, Plain, Port, Protocol, RELAYED_MAX, RINGS_MAX, Relay,
-    SERVICES_MAX, Service, TRACKED_MAX, UDP_FLOWS_MAX, UdpFlow, Usual, fragment, gcra, hash, relay,
+    ALLOWED_MAX, Address, Allowed, BACKENDS_MAX, Backend, BackendFlow, Counts, DefaultFrontend, EXPOSED_WORDS,
+    EXTERNAL_BLOCK_WORDS, Endpoint, Family, Flow, FlowTuple, Frontend, Plain, Port, Protocol, RELAYED_MAX, RINGS_MAX,
+    Relay, SCOPE_PREFIXES_MAX, SERVICES_MAX, Service, TRACKED_MAX, TRANSIENT_MAX, UDP_FLOWS_MAX, UdpFlow, fragment,
+    gcra, hash, relay,
 };
 use rustix::thread::{MembarrierCommand, membarrier};
 
@@ -40,11 +41,11 @@ pub struct Tables {
     local_ports: Array<MapData, Raw<LocalPort>>,
     rings: Array<MapData, Raw<[Slot; SLOTS]>>,
     backends: Array<MapData, Raw<Backend>>,
-    fronts: HashMap<MapData, Raw<Endpoint>, Raw<Usual>>,
+    fronts: HashMap<MapData, Raw<Endpoint>, Raw<DefaultFrontend>>,
     scopes: LpmTrie<MapData, Raw<Address>, u32>,
     allowed: LpmTrie<MapData, Raw<Allowed>, u32>,
     tracked: HashMap<MapData, Raw<Flow>, u32>,
-    pub(super) relayed: HashMap<MapData, Raw<Ends>, Raw<Relay>>,
+    pub(super) relayed: HashMap<MapData, Raw<FlowTuple>, Raw<Relay>>,
     counts: PerCpuArray<MapData, Raw<Counts>>,
     unresponsive: Array<MapData, u32>,
     distant: Array<MapData, u64>,
@@ -70,17 +71,17 @@ pub const LAYOUTS: [Layout; 21] = [
     ("LOCAL_PORTS", 4, size_of::<LocalPort>(), steady::PORTS_MAX),
     ("RINGS", 4, size_of::<[Slot; SLOTS]>(), RINGS_MAX),
     ("BACKENDS", 4, size_of::<Backend>(), BACKENDS_MAX),
-    ("FRONTS", size_of::<Endpoint>(), size_of::<Usual>(), BACKENDS_MAX),
-    ("PLACES", 4 + size_of::<Address>(), 4, PLACES_MAX),
+    ("FRONTS", size_of::<Endpoint>(), size_of::<DefaultFrontend>(), BACKENDS_MAX),
+    ("PLACES", 4 + size_of::<Address>(), 4, SCOPE_PREFIXES_MAX),
     ("ALLOWED", 4 + size_of::<Allowed>(), 4, ALLOWED_MAX),
     ("TRACKED", size_of::<Flow>(), 4, TRACKED_MAX),
-    ("OTHER_FRONTS", size_of::<Inner>(), size_of::<Front>(), TRACKED_MAX),
-    ("RELAYED", size_of::<Ends>(), size_of::<Relay>(), RELAYED_MAX),
-    ("FLEETING", size_of::<Ends>(), size_of::<Relay>(), FLEETING_MAX),
+    ("OTHER_FRONTS", size_of::<BackendFlow>(), size_of::<Frontend>(), TRACKED_MAX),
+    ("RELAYED", size_of::<FlowTuple>(), size_of::<Relay>(), RELAYED_MAX),
+    ("FLEETING", size_of::<FlowTuple>(), size_of::<Relay>(), TRANSIENT_MAX),
     ("SILENT", 4, 4, BACKENDS_MAX),
     ("CELLS", 4, 8, gcra::CELLS * gcra::ROWS),
     ("COUNTS", 4, size_of::<Counts>(), SERVICES_MAX),
-    ("DISTANT", 4, 8, DISTANT_WORDS),
+    ("DISTANT", 4, 8, EXTERNAL_BLOCK_WORDS),
     ("DRAINING", 4, 4, BACKENDS_MAX),
     ("SHARES", 4, size_of::<Shares>(), SERVICES_MAX),
     ("PASSED_SYNS", 4, 4, SERVICES_MAX),
@@ -179,7 +180,7 @@ impl Tables {
 
         for entry in self.fronts.iter() {
             let (Raw(endpoint), Raw(value)) = entry?;
-            contents.default_fronts.insert(endpoint, value.front);
+            contents.default_fronts.insert(endpoint, value.frontend);
         }
         for entry in self.scopes.iter() {
             let (key, scope) = entry?;
@@ -205,9 +206,9 @@ impl Tables {
 
     /// The ports with ongoing connections that are relayed to other nodes.
     pub fn relayed(&self) -> Result<BTreeSet<Port>, MapError> {
-        let ends = self.relayed.keys().take(2 * RELAYED_MAX as usize);
+        let tuple = self.relayed.keys().take(2 * RELAYED_MAX as usize);
         // Entries for replies contain a local port here, which is harmless.
-        ends.map(|ends| Ok(ends?.0.port)).collect()
+        tuple.map(|tuple| Ok(tuple?.0.port)).collect()
     }
 
     /// Evicts the longest idle relayed connections until at most `keep` entries remain. A connection that ends without FIN
@@ -219,22 +220,22 @@ impl Tables {
 
         let mut entries = BTreeMap::new();
         for entry in self.relayed.iter().take(2 * RELAYED_MAX as usize) {
-            let (Raw(ends), Raw(relay)) = entry?;
-            entries.insert(ends, relay);
+            let (Raw(tuple), Raw(relay)) = entry?;
+            entries.insert(tuple, relay);
         }
 
         // Read after the scan, so that no entry is newer.
         let now = now();
-        let mut by_age: Vec<_> = entries.iter().map(|(ends, relay)| (now.wrapping_sub(relay.seen), *ends)).collect();
+        let mut by_age: Vec<_> = entries.iter().map(|(tuple, relay)| (now.wrapping_sub(relay.seen), *tuple)).collect();
         by_age.sort_unstable();
 
         while entries.len() > keep
-            && let Some((_, ends)) = by_age.pop()
+            && let Some((_, tuple)) = by_age.pop()
         {
-            let Some(relay) = entries.remove(&ends) else { continue };
-            entries.remove(&relay.ends.reversed());
-            for ends in [ends, relay.ends.reversed()] {
-                ignore_missing(self.relayed.remove(&Raw(ends)))?;
+            let Some(relay) = entries.remove(&tuple) else { continue };
+            entries.remove(&relay.tuple.reversed());
+            for tuple in [tuple, relay.tuple.reversed()] {
+                ignore_missing(self.relayed.remove(&Raw(tuple)))?;
             }
         }
         Ok(())
@@ -243,7 +244,7 @@ impl Tables {
     /// Whether the programs currently relay no new clients to this node, because it did not respond.
     pub fn is_unresponsive(&self, node: Index) -> Result<bool, MapError> {
         let since = self.unresponsive.get(&u32::from(node), 0)?;
-        Ok(since != 0 && relay::is_silent(since, now()))
+        Ok(since != 0 && relay::is_in_backoff(since, now()))
     }
 
     /// Whether the programs passed a SYN for this port to the host since the record was last reset.
@@ -295,10 +296,10 @@ impl Tables {
         for (index, backend) in changed(&old.backends, &new.backends) {
             self.backends.set(u32::from(*index), Raw(*backend), 0)?;
         }
-        for (endpoint, front) in changed(&old.default_fronts, &new.default_fronts) {
+        for (endpoint, frontend) in changed(&old.default_fronts, &new.default_fronts) {
             // Clients of the previous default frontend are looked up among the other frontends.
-            let has_others = u32::from(old.default_fronts.contains_key(endpoint));
-            self.fronts.insert(Raw(*endpoint), Raw(Usual { front: *front, has_others }), 0)?;
+            let has_other_frontends = u32::from(old.default_fronts.contains_key(endpoint));
+            self.fronts.insert(Raw(*endpoint), Raw(DefaultFrontend { frontend: *frontend, has_other_frontends }), 0)?;
         }
 
         for (port, balanced) in old.services.iter().filter(|(port, _)| !new.services.contains_key(*port)) {

@@ -117,7 +117,7 @@ async fn a_request_is_held_until_a_replica_is_available() {
     let mut other = Client::connect(&plane).await;
     other.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     // The first table has a replica that is not listening yet, and the second has one that responds.
-    plane.apply(tables(&[(1, nobody().await)])).await;
+    plane.apply(tables(&[(1, unused_address().await)])).await;
     plane.apply(tables(&[(2, named("two").await)])).await;
     assert_eq!(client.reply().await.unwrap().text(), "two");
     assert_eq!(other.reply().await.unwrap().text(), "two");
@@ -125,7 +125,7 @@ async fn a_request_is_held_until_a_replica_is_available() {
 
 #[tokio::test]
 async fn a_replica_that_restarts_at_its_address_loses_nothing() {
-    let address = nobody().await;
+    let address = unused_address().await;
 
     let plane = proxy(&[(1, address)]).await;
     let mut client = Client::connect(&plane).await;
@@ -146,7 +146,7 @@ async fn waiting_for_a_replica_ends_with_503_and_is_bounded() {
     let limits = Limits { hold_time_max: Duration::from_millis(200), held_max: 1, ..limits() };
 
     let plane = start(1, limits);
-    plane.apply(tables(&[(1, nobody().await)])).await;
+    plane.apply(tables(&[(1, unused_address().await)])).await;
     let mut first = Client::connect(&plane).await;
     first.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     until("the first waits", || plane.held() == 1).await;
@@ -309,7 +309,7 @@ async fn a_503_during_a_replacement_names_the_replacement() {
 
 #[tokio::test]
 async fn one_dead_replica_of_two_fails_no_request() {
-    let plane = proxy(&[(1, nobody().await), (2, named("two").await)]).await;
+    let plane = proxy(&[(1, unused_address().await), (2, named("two").await)]).await;
     let mut client = Client::connect(&plane).await;
     for _ in 0..50 {
         let reply = client.get("/").await;
@@ -471,7 +471,7 @@ async fn a_shutdown_completes_the_requests_in_flight() {
 
     let shutdown = tokio::spawn(plane.shutdown(DEADLINE));
     assert!(idle.rest().await.is_empty(), "an idle connection is closed");
-    assert!(legacy(&counted).is_choosing, "if its replica breaks off, the busy one may be given to another");
+    assert!(legacy(&counted).is_routing, "if its replica breaks off, the busy one may be given to another");
     assert!(TcpStream::connect(proxy_address).await.is_err(), "the listener is closed");
 
     release.send(true).unwrap();
@@ -480,7 +480,7 @@ async fn a_shutdown_completes_the_requests_in_flight() {
     shutdown.await.unwrap();
 
     let counters = legacy(&counted);
-    assert!(counters.is_final && !counters.is_choosing && counters.traffic.in_flight.is_empty(), "{counters:?}");
+    assert!(counters.is_final && !counters.is_routing && counters.traffic.in_flight.is_empty(), "{counters:?}");
     let total = counters.traffic.services[&service()].total();
     assert_eq!((total.requests, total.cut), (1, 0));
 }
@@ -505,10 +505,10 @@ async fn a_stopping_proxy_reports_its_requests_and_the_end_of_replica_selection(
     let mut busy = Client::connect(&plane).await;
     busy.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     until("it is in flight", || traffic(&plane).in_flight.contains_key(&ReplicaId(1))).await;
-    assert!(legacy(&plane).is_choosing, "it accepts");
+    assert!(legacy(&plane).is_routing, "it accepts");
 
     let shutdown = tokio::spawn(plane.clone().shutdown(DEADLINE));
-    until("nothing is chosen any more", || !legacy(&plane).is_choosing).await;
+    until("nothing is chosen any more", || !legacy(&plane).is_routing).await;
     let counters = legacy(&plane);
     assert_eq!((counters.is_final, counters.traffic.in_flight[&ReplicaId(1)].requests), (false, 1));
 

@@ -8,7 +8,7 @@ use http::Response;
 use http_body_util::{BodyExt, Full};
 use orca_dataplane::{AccessLog, Config, DataPlane, Limits, NoModules, StartError};
 use orca_model::id::{ReplicaId, Revision};
-use orca_model::route::Absence;
+use orca_model::route::NoBackendReason;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 
@@ -431,7 +431,7 @@ async fn a_response_with_two_framings_is_not_forwarded() {
 async fn each_error_page_names_its_cause() {
     let plane = proxy(&[]).await;
     let mut upstream = upstream(&[]);
-    upstream.absence = Absence::Stopped;
+    upstream.absence = NoBackendReason::Stopped;
     plane.apply(Arc::new(tables_with(upstream.clone()))).await;
     let mut client = Client::connect(&plane).await;
     let reply = client.get("/").await;
@@ -449,7 +449,7 @@ async fn each_error_page_names_its_cause() {
     let total = traffic(&plane).services[&service()].unserved.clone();
     assert_eq!((total.requests, total.server_errors()), (3, 3));
 
-    upstream.absence = Absence::ScaledToZero;
+    upstream.absence = NoBackendReason::ScaledToZero;
     plane.apply(Arc::new(tables_with(upstream))).await;
     let reply = client.get("/").await;
     assert_eq!((reply.status, reply.header("retry-after")), (503, None));

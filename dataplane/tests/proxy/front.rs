@@ -10,7 +10,7 @@ use http::Response;
 use http_body_util::Full;
 use orca_dataplane::DataPlane;
 use orca_model::id::{Label, Revision};
-use orca_model::route::{Absence, Ingress, Rewrite, Tables, Upstream};
+use orca_model::route::{Ingress, NoBackendReason, Rewrite, Tables, Upstream};
 use orca_model::spec::edge::{Edge, ForwardAuth, PortRoute};
 use orca_model::spec::{Protocol, ProxySettings};
 use rustls::ServerConfig;
@@ -335,7 +335,7 @@ async fn denials_and_failures_of_forward_auth_have_the_headers_and_pages_of_the_
     let denied = send_request(&plane, "GET /", "").await;
     assert_eq!((denied.status, denied.header("access-control-allow-origin")), (401, Some("*")));
 
-    plane.apply(Arc::new(with_auth(web, edge, Upstream { absence: Absence::Stopped, ..upstream(&[]) }))).await;
+    plane.apply(Arc::new(with_auth(web, edge, Upstream { absence: NoBackendReason::Stopped, ..upstream(&[]) }))).await;
     let failed = send_request(&plane, "GET /", "Accept: text/html\r\n").await;
     assert_eq!((failed.status, failed.text()), (503, "later"));
     let failed = send_request(&plane, "GET /", "").await;

@@ -400,7 +400,7 @@ async fn a_replica_without_http2_receives_no_request() {
     .await;
     plane.apply(Arc::new(tables_with(h2c(&[(2, http1_server)])))).await;
     assert_eq!(Client::connect(&plane).await.get("/").await.status, 502);
-    assert_eq!(traffic(&plane).faults[&ReplicaId(2)].counts[&ResponseDefect::Syntax], 1);
+    assert_eq!(traffic(&plane).defects[&ReplicaId(2)].counts[&ResponseDefect::Syntax], 1);
 }
 
 #[tokio::test]
@@ -422,7 +422,7 @@ async fn proxy_errors_are_reported_as_grpc_statuses() {
 
     plane.apply(Arc::new(tables_with(h2c(&[])))).await;
     assert_eq!(call_unary(&plane, "").await.1, "14", "no replica is ready");
-    plane.apply(Arc::new(tables_with(h2c(&[(1, nobody().await)])))).await;
+    plane.apply(Arc::new(tables_with(h2c(&[(1, unused_address().await)])))).await;
     assert_eq!(call_unary(&plane, "").await.1, "14", "no replica accepts connections");
 
     let mut upstream = h2c(&[(2, late)]);
@@ -449,7 +449,7 @@ async fn a_call_fails_at_its_deadline_in_every_stage() {
     .await;
 
     let plane = start(1, Limits { hold_time_max: DEADLINE * 2, ..limits() });
-    for backends in [&[][..], &[(1, nobody().await)], &[(2, late)]] {
+    for backends in [&[][..], &[(1, unused_address().await)], &[(2, late)]] {
         plane.apply(Arc::new(tables_with(h2c(backends)))).await;
         let (reply, status, elapsed) = call_unary(&plane, "grpc-timeout: 300m\r\n").await;
         assert_eq!((reply.status, status.as_str()), (200, "4"), "{backends:?}");

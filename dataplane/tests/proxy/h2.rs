@@ -325,7 +325,7 @@ async fn a_stopping_proxy_sends_goaway_and_lets_streams_finish() {
     drop(idle.sender);
     idle.connection.await.unwrap().unwrap();
     // A successor waits for that, and not for the end of the requests in progress.
-    until("no request is given to a replica any more", || !legacy(&plane).is_choosing).await;
+    until("no request is given to a replica any more", || !legacy(&plane).is_routing).await;
 
     release.send(true).unwrap();
     assert_eq!(read_response(response).await.2, "ok");

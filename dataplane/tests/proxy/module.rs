@@ -8,7 +8,7 @@ use std::time::Duration;
 use http_body_util::BodyExt;
 use orca_dataplane::{Body, CallResult, Config, DataPlane, ModuleError, Modules, WhenBusy};
 use orca_model::id::{ReplicaId, Revision};
-use orca_model::route::{Backend, Reach, Upstream};
+use orca_model::route::{Backend, BackendLocation, Upstream};
 
 use crate::world::*;
 
@@ -80,7 +80,7 @@ async fn module_proxy(modules: Arc<dyn Modules>) -> DataPlane {
 fn module() -> Upstream {
     let mut upstream = upstream(&[(5, "0.0.0.0:0".parse().unwrap())]);
     upstream.module = true;
-    upstream.backends[0].reach = Reach::Module;
+    upstream.backends[0].reach = BackendLocation::Module;
     upstream
 }
 

@@ -48,8 +48,8 @@ async fn the_client_receives_all_of_a_truncated_response() {
             );
         }
         until("all are counted", || traffic(&plane).services[&service()].total().cut == 30).await;
-        let faults = traffic(&plane).faults[&ReplicaId(1)].clone();
-        assert_eq!(faults.counts.values().sum::<u64>(), 30, "{faults:?}");
+        let defects = traffic(&plane).defects[&ReplicaId(1)].clone();
+        assert_eq!(defects.counts.values().sum::<u64>(), 30, "{defects:?}");
     }
 }
 
@@ -83,9 +83,9 @@ async fn an_invalid_response_is_counted_and_becomes_a_502_with_the_reason() {
         assert_eq!(reply.status, 502);
         assert!(reply.text().contains(message), "{defect:?}: {}", reply.text());
         let traffic = traffic(&plane);
-        assert_eq!(traffic.services[&service()].total().faults, [(defect, 1)].into());
-        assert_eq!(traffic.faults[&ReplicaId(1)].counts, [(defect, 1)].into());
-        assert!(traffic.faults[&ReplicaId(1)].last.0 > 0);
+        assert_eq!(traffic.services[&service()].total().defects, [(defect, 1)].into());
+        assert_eq!(traffic.defects[&ReplicaId(1)].counts, [(defect, 1)].into());
+        assert!(traffic.defects[&ReplicaId(1)].last.0 > 0);
     }
 
     let plane = proxy(&[(1, canned_replica("").await)]).await;
@@ -97,7 +97,7 @@ async fn an_invalid_response_is_counted_and_becomes_a_502_with_the_reason() {
         "{}",
         reply.text()
     );
-    assert_eq!(traffic(&plane).services[&service()].total().faults, [(ResponseDefect::NoResponse, 1)].into());
+    assert_eq!(traffic(&plane).services[&service()].total().defects, [(ResponseDefect::NoResponse, 1)].into());
 }
 
 #[tokio::test]
@@ -302,7 +302,7 @@ async fn a_response_never_starts_inside_an_informational_one() {
     plane.apply(Arc::new(tables_with(upstream))).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET /hints HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    let is_late = |counters: &Counters| counters.faults.contains_key(&ResponseDefect::Late);
+    let is_late = |counters: &Counters| counters.defects.contains_key(&ResponseDefect::Late);
     until("the replica is late", || traffic(&plane).services[&service()].revisions.values().any(is_late)).await;
 
     let mut hints = 0;

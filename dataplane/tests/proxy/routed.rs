@@ -7,7 +7,7 @@ use std::sync::Arc;
 use orca_dataplane::mesh::{Channel, Connecting, Duplex, MeshConnector};
 use orca_dataplane::{Config, DataPlane, NoModules};
 use orca_model::id::{NodeId, ReplicaId};
-use orca_model::route::{Reach, Tables};
+use orca_model::route::{BackendLocation, Tables};
 use socket2::{SockFilter, SockRef};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -32,7 +32,7 @@ impl MeshConnector for Peer {
 /// Tables with one replica on another node.
 fn remote(replica: u64, routed: Option<SocketAddr>) -> Arc<Tables> {
     let mut upstream = upstream(&[(replica, ([0, 0, 0, 0], 0).into())]);
-    upstream.backends[0].reach = Reach::Via(NodeId(2));
+    upstream.backends[0].reach = BackendLocation::Remote(NodeId(2));
     upstream.backends[0].routed = routed;
     Arc::new(tables_with(upstream))
 }
@@ -105,7 +105,7 @@ async fn a_draining_replica_keeps_only_the_connections_of_requests_in_flight() {
 async fn a_write_uses_the_mesh_if_the_tunnel_drops_or_refuses_the_connection() {
     let (plane, listener) = routed_proxy().await;
     drop_packets(SockRef::from(&listener));
-    for address in [listener.local_addr().unwrap(), nobody().await] {
+    for address in [listener.local_addr().unwrap(), unused_address().await] {
         plane.apply(remote(1, Some(address))).await;
         let mut client = Client::connect(&plane).await;
         client.send(POST).await;

@@ -120,7 +120,7 @@ async fn a_redirect_precedes_all_other_rules() {
         ..Edge::default()
     };
 
-    let plane = proxy_with(&[(1, nobody().await)], edge).await;
+    let plane = proxy_with(&[(1, unused_address().await)], edge).await;
     let mut client = Client::connect(&plane).await;
     client.send("GET /x/../y?z=1 HTTP/1.1\r\nHost: WWW.a.test:8080\r\n\r\n").await;
     let reply = client.reply().await.unwrap();
@@ -420,7 +420,7 @@ async fn a_session_moves_when_its_replica_refuses_connections() {
     let plane = proxy_with(&[(1, one)], edge.clone()).await;
     let mut client = Client::connect(&plane).await;
     let cookie = session(&client.get("/").await).unwrap();
-    plane.apply_with(tables_with_rules(&[(1, nobody().await), (2, two)], &edge), secrets()).await;
+    plane.apply_with(tables_with_rules(&[(1, unused_address().await), (2, two)], &edge), secrets()).await;
     let reply = get_with(&mut client, &cookie).await;
     assert_eq!((reply.status, reply.text()), (200, "two"));
     assert!(session(&reply).is_some_and(|moved| moved != cookie));

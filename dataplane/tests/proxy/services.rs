@@ -9,7 +9,7 @@ use orca_dataplane::Limits;
 use orca_dataplane::mesh::Channel;
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::report::traffic::InFlight;
-use orca_model::route::{Reach, Upstream};
+use orca_model::route::{BackendLocation, Upstream};
 
 use crate::world::*;
 
@@ -102,8 +102,8 @@ async fn a_connection_waits_longer_than_a_request_only_during_a_replacement() {
 async fn a_caller_of_modules_gets_a_local_replica_however_busy_it_is() {
     let plane = proxy(&[]).await;
     let mut both = upstream(&[(1, address(1)), (2, address(2))]);
-    both.backends[0].reach = Reach::Module;
-    both.backends[1].reach = Reach::Via(NodeId(2));
+    both.backends[0].reach = BackendLocation::Module;
+    both.backends[1].reach = BackendLocation::Remote(NodeId(2));
     plane.apply(Arc::new(tables_with(both))).await;
     let services = plane.services();
     let busy: Vec<_> = (0..20).map(|_| services.choose_local(&service(), &[]).unwrap()).collect();

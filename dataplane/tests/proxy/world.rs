@@ -16,7 +16,7 @@ use hyper_util::rt::TokioIo;
 use orca_dataplane::{Config, DataPlane, Limits, NoModules};
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::report::traffic::{HandoverCounters, Traffic};
-use orca_model::route::{Absence, Backend, Reach, RouteKey, Tables, Upstream};
+use orca_model::route::{Backend, BackendLocation, NoBackendReason, RouteKey, Tables, Upstream};
 use orca_model::time::Timestamp;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -37,14 +37,14 @@ pub fn upstream(backends: &[(u64, SocketAddr)]) -> Upstream {
     let backend = |&(number, address): &(u64, SocketAddr)| Backend {
         replica: ReplicaId(number),
         revision: Revision(number),
-        reach: Reach::Here(address),
+        reach: BackendLocation::Local(address),
         routed: None,
         weight: 1,
         protocol: Default::default(),
     };
     Upstream {
         backends: backends.iter().map(backend).collect(),
-        absence: Absence::Failing,
+        absence: NoBackendReason::Failing,
         response_timeout: Duration::from_secs(30),
         response_head_max: None,
         measured: false,
@@ -145,7 +145,7 @@ where
 }
 
 /// An address with no listener.
-pub async fn nobody() -> SocketAddr {
+pub async fn unused_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }
 

@@ -7,7 +7,7 @@ use aya_ebpf::helpers::{bpf_csum_diff, bpf_csum_update};
 use aya_ebpf::programs::TcContext;
 use orca_ebpf::checksum::replace;
 use orca_ebpf::decide::Packet;
-use orca_ebpf::{Address, Endpoint, Ends, Family, Port, Protocol};
+use orca_ebpf::{Address, Endpoint, Family, FlowTuple, Port, Protocol};
 
 use crate::packet::{ICMP, ICMP_V6, IPV4, IPV6, Raw};
 use crate::rewrite::RewriteError;
@@ -150,7 +150,7 @@ pub fn rewrite(context: &TcContext, header: Header, packet: &Packet, to: &Endpoi
 /// Addresses the error to the original sender of the quoted packet, whose addresses and ports this node has translated.
 /// `new` is the translated tuple of a reply to that packet.
 #[inline(always)]
-pub fn relay_packet(context: &TcContext, header: Header, packet: &Packet, new: &Ends) -> Result<(), RewriteError> {
+pub fn relay_packet(context: &TcContext, header: Header, packet: &Packet, new: &FlowTuple) -> Result<(), RewriteError> {
     let to_error = |_| RewriteError;
     let ports = |first: u16, second: u16| u32::from(first) | u32::from(second) << 16;
     let old_ports = ports(packet.port.port, packet.source_port);

@@ -52,7 +52,7 @@ pub fn ingress(context: &TcContext, enforces_limits: bool) -> Option<i32> {
                 if let Some(service) = service {
                     Maps::new(context).count(service, &packet);
                 }
-                let is_written = rewrite_steady(context, &raw, &packet, &relay.ends, true).is_ok();
+                let is_written = rewrite_steady(context, &raw, &packet, &relay.tuple, true).is_ok();
                 return Some(if is_written { redirect(relay.device) } else { TC_ACT_SHOT });
             }
         },
@@ -61,7 +61,7 @@ pub fn ingress(context: &TcContext, enforces_limits: bool) -> Option<i32> {
     let backend = steady::container(&maps, port, &packet)?;
     Maps::new(context).count(&port.service(), &packet);
     let port = Port { port: backend.endpoint.port.port, ..packet.port };
-    let new = Packet { destination: backend.endpoint.address, port, ..packet }.ends();
+    let new = Packet { destination: backend.endpoint.address, port, ..packet }.tuple();
     let is_written = rewrite_steady(context, &raw, &packet, &new, false).is_ok();
     Some(if is_written { deliver(backend.device) } else { TC_ACT_SHOT })
 }
@@ -72,21 +72,21 @@ pub fn leave(context: &TcContext) -> Option<i32> {
     let packet = raw.parse_steady()?;
     let maps = Maps::without_packet();
 
-    let front = match senders::front(&maps, &packet) {
-        Some(front) if maps.scope(&packet.destination).is_remote() => front,
+    let frontend = match senders::frontend(&maps, &packet) {
+        Some(frontend) if maps.scope(&packet.destination).is_remote() => frontend,
         Some(_) => return Some(TC_ACT_UNSPEC),
         None => {
-            let Some(front) = decide::leave(&maps, &packet) else { return Some(TC_ACT_UNSPEC) };
-            senders::learn(&maps, &packet, front);
-            front
+            let Some(frontend) = decide::leave(&maps, &packet) else { return Some(TC_ACT_UNSPEC) };
+            senders::learn(&maps, &packet, frontend);
+            frontend
         }
     };
 
-    if packet::length(context.skb.skb, Family::V4, &Packet { tcp: raw.steady_tcp(), ..packet }) > front.mtu {
+    if packet::length(context.skb.skb, Family::V4, &Packet { tcp: raw.steady_tcp(), ..packet }) > frontend.mtu {
         return Some(TC_ACT_UNSPEC);
     }
 
-    let new = Packet { source: front.address, source_port: front.port.port, ..packet }.ends();
+    let new = Packet { source: frontend.address, source_port: frontend.port.port, ..packet }.tuple();
     let is_written = rewrite_steady(context, &raw, &packet, &new, false).is_ok();
-    Some(if is_written { redirect(front.device) } else { TC_ACT_SHOT })
+    Some(if is_written { redirect(frontend.device) } else { TC_ACT_SHOT })
 }

@@ -74,7 +74,7 @@ pub fn by_cached_hop(raw: &Raw, packet: &Packet, relay: &Relay, now: u32) -> boo
 /// The cache entry for the relay's destination, which may hold another destination.
 #[inline(always)]
 fn next_hop(family: Family, relay: &Relay) -> Option<&'static mut NextHop> {
-    let Address([_, network, _, host]) = &relay.ends.destination;
+    let Address([_, network, _, host]) = &relay.tuple.destination;
     // Each family has its own half, so that the last word identifies an IPv4 address.
     let index = match family {
         Family::V4 => hash::bucket(*host, NEXT_HOPS_PER_FAMILY),
@@ -92,15 +92,15 @@ impl NextHop {
             Family::V6 => left.is(right),
         };
         self.device == relay.device
-            && is_same(&self.destination, &relay.ends.destination)
-            && is_same(&self.source, &relay.ends.source)
+            && is_same(&self.destination, &relay.tuple.destination)
+            && is_same(&self.source, &relay.tuple.source)
             && !relay::is_older(self.seen, NEXT_HOP_LIFETIME, now)
     }
 }
 
 #[inline(always)]
 fn transmit(raw: &Raw, header: Header, packet: &Packet, relay: &Relay, hop: &NextHop) -> bool {
-    if !replace_in_driver(raw, header, packet, &relay.ends) {
+    if !replace_in_driver(raw, header, packet, &relay.tuple) {
         return false;
     }
     for (index, word) in hop.mac_addresses.iter().enumerate() {
@@ -124,17 +124,17 @@ fn look_up(context: &XdpContext, family: Family, relay: &Relay, hop: &mut NextHo
     };
 
     route.ifindex = relay.device;
-    route.l4_protocol = relay.ends.port.protocol;
+    route.l4_protocol = relay.tuple.port.protocol;
     match family {
         Family::V4 => {
             route.family = AF_INET;
-            route.__bindgen_anon_3.ipv4_src = relay.ends.source.0[3];
-            route.__bindgen_anon_4.ipv4_dst = relay.ends.destination.0[3];
+            route.__bindgen_anon_3.ipv4_src = relay.tuple.source.0[3];
+            route.__bindgen_anon_4.ipv4_dst = relay.tuple.destination.0[3];
         }
         Family::V6 => {
             route.family = AF_INET6;
-            route.__bindgen_anon_3.ipv6_src = relay.ends.source.load().0;
-            route.__bindgen_anon_4.ipv6_dst = relay.ends.destination.load().0;
+            route.__bindgen_anon_3.ipv6_src = relay.tuple.source.load().0;
+            route.__bindgen_anon_4.ipv6_dst = relay.tuple.destination.load().0;
         }
     }
 
@@ -149,8 +149,8 @@ fn look_up(context: &XdpContext, family: Family, relay: &Relay, hop: &mut NextHo
         (&raw const *route).cast::<u8>().add(MAC_OFFSET + 2 * index).cast::<u16>().read_volatile()
     };
     hop.mac_addresses = [word(3), word(4), word(5), word(0), word(1), word(2)];
-    hop.source = relay.ends.source.load();
-    hop.destination = relay.ends.destination.load();
+    hop.source = relay.tuple.source.load();
+    hop.destination = relay.tuple.destination.load();
     hop.device = relay.device;
     true
 }

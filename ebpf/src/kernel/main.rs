@@ -162,16 +162,16 @@ fn limit_family<const IS_V6: bool>(context: &TcContext, raw: &Raw) -> i32 {
 fn leave_family<const IS_V6: bool>(context: &TcContext, raw: &Raw) -> i32 {
     let Some((packet, header)) = raw.parse(family(IS_V6)) else { return TC_ACT_UNSPEC };
     let maps = Maps::new(context);
-    let Some(front) = decide::leave(&maps, &packet) else { return TC_ACT_UNSPEC };
+    let Some(frontend) = decide::leave(&maps, &packet) else { return TC_ACT_UNSPEC };
 
     // The host reports the MTU to the container.
-    if packet::length(context.skb.skb, header.family, &packet) > front.mtu {
+    if packet::length(context.skb.skb, header.family, &packet) > frontend.mtu {
         packet::release_fragments(&packet, header);
         return TC_ACT_UNSPEC;
     }
 
-    let device = front.device;
-    let new = Packet { source: front.address, source_port: front.port.port, ..packet }.ends();
+    let device = frontend.device;
+    let new = Packet { source: frontend.address, source_port: frontend.port.port, ..packet }.tuple();
     if rewrite(context, header, &packet, &new).is_err() {
         return TC_ACT_SHOT;
     }
@@ -227,7 +227,7 @@ fn ingress_family<const LIMITS: bool, const IS_V6: bool>(context: &TcContext, ra
     let device = backend.device;
     let endpoint = backend.endpoint;
     let port = Port { port: endpoint.port.port, ..packet.port };
-    let new = Packet { destination: endpoint.address, port, ..packet }.ends();
+    let new = Packet { destination: endpoint.address, port, ..packet }.tuple();
     if rewrite(context, header, &packet, &new).is_err() {
         return TC_ACT_SHOT;
     }
@@ -242,7 +242,7 @@ fn ingress_error(context: &TcContext) -> i32 {
     let maps = Maps::new(context);
 
     if let Some(relay) = relay::route_error(&maps, &packet, now) {
-        return match error::relay_packet(context, header, &packet, &relay.ends) {
+        return match error::relay_packet(context, header, &packet, &relay.tuple) {
             Ok(()) => redirect(relay.device),
             Err(_) => TC_ACT_SHOT,
         };
@@ -262,14 +262,14 @@ fn ingress_error(context: &TcContext) -> i32 {
 #[inline(always)]
 fn relay_packet(context: &TcContext, maps: &Maps, mut header: Header, packet: &Packet, relay: &Relay) -> i32 {
     let device = relay.device;
-    if decrement_ttl(context, &mut header).is_err() || rewrite(context, header, packet, &relay.ends).is_err() {
+    if decrement_ttl(context, &mut header).is_err() || rewrite(context, header, packet, &relay.tuple).is_err() {
         return TC_ACT_SHOT;
     }
 
     // Neither end knows the MTU between the two nodes.
     if packet.may_have_mss()
         && let Some(node) = maps.backend(relay.backend as Index)
-        && clamp_mss(context, header.family, node.front.mtu).is_err()
+        && clamp_mss(context, header.family, node.frontend.mtu).is_err()
     {
         return TC_ACT_SHOT;
     }

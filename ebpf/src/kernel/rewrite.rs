@@ -7,7 +7,7 @@ use aya_ebpf::helpers::bpf_csum_update;
 use aya_ebpf::programs::TcContext;
 use orca_ebpf::decide::Packet;
 use orca_ebpf::fragment::Part;
-use orca_ebpf::{Address, Ends, Family, checksum};
+use orca_ebpf::{Address, Family, FlowTuple, checksum};
 
 use crate::packet::{Header, Raw, fragment_payload, payload};
 
@@ -16,7 +16,7 @@ pub struct RewriteError;
 
 /// Replaces the addresses and ports of a packet.
 #[inline(always)]
-pub fn rewrite(context: &TcContext, header: Header, old: &Packet, new: &Ends) -> Result<(), RewriteError> {
+pub fn rewrite(context: &TcContext, header: Header, old: &Packet, new: &FlowTuple) -> Result<(), RewriteError> {
     let to_error = |_| RewriteError;
     let transport = payload(header.family);
     let ports = |source: u16, destination: u16| u32::from(source) | u32::from(destination) << 16;
@@ -93,7 +93,7 @@ pub fn rewrite_steady(
     context: &TcContext,
     raw: &Raw,
     old: &Packet,
-    new: &Ends,
+    new: &FlowTuple,
     is_hop: bool,
 ) -> Result<(), RewriteError> {
     const TRANSPORT: usize = payload(Family::V4);
@@ -169,7 +169,7 @@ pub fn decrement_ttl(context: &TcContext, header: &mut Header) -> Result<(), Rew
 
 /// Rewrites a packet in XDP, and decrements its TTL. Returns false and writes nothing if the packet is too short.
 #[inline(always)]
-pub fn replace_in_driver(raw: &Raw, header: Header, old: &Packet, new: &Ends) -> bool {
+pub fn replace_in_driver(raw: &Raw, header: Header, old: &Packet, new: &FlowTuple) -> bool {
     let transport = payload(header.family);
     let checksum_offset = if old.is_tcp() { transport + 16 } else { transport + 6 };
     if !raw.has(checksum_offset + 2) {

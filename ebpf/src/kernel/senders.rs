@@ -5,7 +5,7 @@ use aya_ebpf::macros::map;
 use aya_ebpf::maps::Array;
 use orca_ebpf::decide::{Packet, Tables};
 use orca_ebpf::maglev::Index;
-use orca_ebpf::{Address, Front, hash, steady};
+use orca_ebpf::{Address, Frontend, hash, steady};
 
 #[map]
 static SENDERS: Array<Sender> = Array::with_max_entries(SENDERS_MAX, 0);
@@ -17,7 +17,7 @@ const SENDERS_MAX: u32 = 16_384;
 struct Sender {
     backend: u32,
     /// Set permanently once a container with this hash has a client on another frontend than its default.
-    has_others: u32,
+    has_other_frontends: u32,
 }
 
 #[inline(always)]
@@ -27,20 +27,20 @@ fn entry(address: &Address, port: u16) -> Option<*mut Sender> {
 
 /// The frontend that all clients of this reply's sender see, if the cache knows it.
 #[inline(always)]
-pub fn front<'a>(tables: &'a impl Tables, reply: &Packet) -> Option<&'a Front> {
+pub fn frontend<'a>(tables: &'a impl Tables, reply: &Packet) -> Option<&'a Frontend> {
     // SAFETY: an element of an array lives as long as the program, and consists of integers.
     let sender = unsafe { &*entry(&reply.source, reply.source_port)? };
-    if sender.has_others == 0 { steady::sender_frontend(tables, sender.backend as Index, reply) } else { None }
+    if sender.has_other_frontends == 0 { steady::sender_frontend(tables, sender.backend as Index, reply) } else { None }
 }
 
 /// Records the sender of an IPv4 TCP reply. The caller has looked it up in the table of frontends.
 #[inline(always)]
-pub fn learn(tables: &impl Tables, reply: &Packet, front: &Front) {
+pub fn learn(tables: &impl Tables, reply: &Packet, frontend: &Frontend) {
     let Some(sender) = entry(&reply.source, reply.source_port) else { return };
     // SAFETY: as for reading. A number of this size is written whole.
     unsafe {
-        if (*sender).has_others == 0
-            && let Some(index) = steady::find_sender(tables, reply, front)
+        if (*sender).has_other_frontends == 0
+            && let Some(index) = steady::find_sender(tables, reply, frontend)
         {
             (&raw mut (*sender).backend).write_volatile(index.into());
         }
@@ -54,8 +54,8 @@ pub fn exclude(address: &Address, port: u16) {
     if let Some(sender) = entry(address, port) {
         // SAFETY: as for `learn`. An unconditional write would move the cache line between processors.
         unsafe {
-            if (*sender).has_others == 0 {
-                (&raw mut (*sender).has_others).write_volatile(1);
+            if (*sender).has_other_frontends == 0 {
+                (&raw mut (*sender).has_other_frontends).write_volatile(1);
             }
         }
     }

@@ -17,9 +17,9 @@ use orca_ebpf::relay::{self, RelayTable, Relays};
 use orca_ebpf::spread::{self, Shares};
 use orca_ebpf::steady::{self, LocalPort, Shortcuts};
 use orca_ebpf::{
-    ALLOWED_MAX, Address, AddressScope, Allowed, BACKENDS_MAX, Backend, Counts, DISTANT_WORDS, EXPOSED_WORDS, Endpoint,
-    Ends, FLEETING_MAX, Flow, Front, Inner, PLACES_MAX, Plain, Port, RELAYED_MAX, RINGS_MAX, Reason, Relay,
-    SERVICES_MAX, Service, TRACKED_MAX, UDP_FLOWS_MAX, UdpFlow, Usual,
+    ALLOWED_MAX, Address, AddressScope, Allowed, BACKENDS_MAX, Backend, BackendFlow, Counts, DefaultFrontend,
+    EXPOSED_WORDS, EXTERNAL_BLOCK_WORDS, Endpoint, Flow, FlowTuple, Frontend, Plain, Port, RELAYED_MAX, RINGS_MAX,
+    Reason, Relay, SCOPE_PREFIXES_MAX, SERVICES_MAX, Service, TRACKED_MAX, TRANSIENT_MAX, UDP_FLOWS_MAX, UdpFlow,
 };
 
 use crate::senders;
@@ -37,23 +37,23 @@ static RINGS: Array<[Slot; SLOTS]> = Array::with_max_entries(RINGS_MAX, 0);
 static BACKENDS: Array<Backend> = Array::with_max_entries(BACKENDS_MAX, 0);
 /// The default frontend of each container.
 #[map]
-static FRONTS: HashMap<Endpoint, Usual> = HashMap::with_max_entries(BACKENDS_MAX, 0);
+static FRONTS: HashMap<Endpoint, DefaultFrontend> = HashMap::with_max_entries(BACKENDS_MAX, 0);
 /// The [`AddressScope`] of each prefix that is not external.
 #[map]
-static PLACES: LpmTrie<Address, u32> = LpmTrie::with_max_entries(PLACES_MAX, 0);
+static PLACES: LpmTrie<Address, u32> = LpmTrie::with_max_entries(SCOPE_PREFIXES_MAX, 0);
 #[map]
 static ALLOWED: LpmTrie<Allowed, u32> = LpmTrie::with_max_entries(ALLOWED_MAX, 0);
 #[map]
 static TRACKED: LruHashMap<Flow, u32> = LruHashMap::with_max_entries(TRACKED_MAX, 0);
 /// The frontends of the clients that do not use a container's default frontend.
 #[map]
-static OTHER_FRONTS: LruHashMap<Inner, Front> = LruHashMap::with_max_entries(TRACKED_MAX, 0);
+static OTHER_FRONTS: LruHashMap<BackendFlow, Frontend> = LruHashMap::with_max_entries(TRACKED_MAX, 0);
 /// The relayed connections in [`RelayTable::Established`].
 #[map]
-static RELAYED: HashMap<Ends, Relay> = HashMap::with_max_entries(RELAYED_MAX, BPF_F_NO_PREALLOC);
+static RELAYED: HashMap<FlowTuple, Relay> = HashMap::with_max_entries(RELAYED_MAX, BPF_F_NO_PREALLOC);
 /// The relayed connections in [`RelayTable::Transient`].
 #[map]
-static FLEETING: LruHashMap<Ends, Relay> = LruHashMap::with_max_entries(FLEETING_MAX, 0);
+static FLEETING: LruHashMap<FlowTuple, Relay> = LruHashMap::with_max_entries(TRANSIENT_MAX, 0);
 /// The time since which each other node is unreachable, by backend index; 0 if it is reachable.
 #[map]
 static SILENT: Array<u32> = Array::with_max_entries(BACKENDS_MAX, 0);
@@ -64,7 +64,7 @@ static CELLS: Array<u64> = Array::with_max_entries(gcra::CELLS * gcra::ROWS, 0);
 static COUNTS: PerCpuArray<Counts> = PerCpuArray::with_max_entries(SERVICES_MAX, 0);
 /// A bitmap of the IPv4 /16 blocks that contain only external addresses.
 #[map]
-static DISTANT: Array<u64> = Array::with_max_entries(DISTANT_WORDS, 0);
+static DISTANT: Array<u64> = Array::with_max_entries(EXTERNAL_BLOCK_WORDS, 0);
 /// Not 0 for each backend that accepts no new clients.
 #[map]
 static DRAINING: Array<u32> = Array::with_max_entries(BACKENDS_MAX, 0);
@@ -159,24 +159,24 @@ impl Cells for Maps {
 
 impl Relays for Maps {
     #[inline(always)]
-    fn relay(&self, table: RelayTable, ends: &Ends) -> Option<&Relay> {
+    fn relay(&self, table: RelayTable, tuple: &FlowTuple) -> Option<&Relay> {
         // SAFETY: elements are replaced whole. An evicted element may be reused immediately; this packet then goes to
         // the destination of the new entry, which rejects it.
-        relay_entry(table, ends).map(|relay| unsafe { &*relay })
+        relay_entry(table, tuple).map(|relay| unsafe { &*relay })
     }
 
     #[inline(always)]
-    fn set_relay(&self, table: RelayTable, ends: &Ends, relay: &Relay, is_new: bool) -> bool {
+    fn set_relay(&self, table: RelayTable, tuple: &FlowTuple, relay: &Relay, is_new: bool) -> bool {
         let flags = if is_new { BPF_NOEXIST.into() } else { 0 };
         match table {
-            RelayTable::Established => RELAYED.insert(ends, relay, flags).is_ok(),
-            RelayTable::Transient => FLEETING.insert(ends, relay, flags).is_ok(),
+            RelayTable::Established => RELAYED.insert(tuple, relay, flags).is_ok(),
+            RelayTable::Transient => FLEETING.insert(tuple, relay, flags).is_ok(),
         }
     }
 
     #[inline(always)]
-    fn update_state(&self, table: RelayTable, ends: &Ends, seen: u32, flags: u32) {
-        if let Some(relay) = relay_entry(table, ends) {
+    fn update_state(&self, table: RelayTable, tuple: &FlowTuple, seen: u32, flags: u32) {
+        if let Some(relay) = relay_entry(table, tuple) {
             // SAFETY: the element is not freed while the program runs, and its numbers are written whole.
             unsafe {
                 (&raw mut (*relay).seen).write_volatile(seen);
@@ -186,11 +186,11 @@ impl Relays for Maps {
     }
 
     #[inline(always)]
-    fn remove_relay(&self, table: RelayTable, ends: &Ends) {
+    fn remove_relay(&self, table: RelayTable, tuple: &FlowTuple) {
         // It may have been evicted already.
         let _ = match table {
-            RelayTable::Established => RELAYED.remove(ends),
-            RelayTable::Transient => FLEETING.remove(ends),
+            RelayTable::Established => RELAYED.remove(tuple),
+            RelayTable::Transient => FLEETING.remove(tuple),
         };
     }
 
@@ -210,10 +210,10 @@ impl Relays for Maps {
 }
 
 #[inline(always)]
-fn relay_entry(table: RelayTable, ends: &Ends) -> Option<*mut Relay> {
+fn relay_entry(table: RelayTable, tuple: &FlowTuple) -> Option<*mut Relay> {
     match table {
-        RelayTable::Established => RELAYED.get_ptr_mut(ends),
-        RelayTable::Transient => FLEETING.get_ptr_mut(ends),
+        RelayTable::Established => RELAYED.get_ptr_mut(tuple),
+        RelayTable::Transient => FLEETING.get_ptr_mut(tuple),
     }
 }
 
@@ -240,9 +240,9 @@ impl Shortcuts for Maps {
     }
 
     #[inline(always)]
-    fn established(&self, ends: Ends) -> Option<&Relay> {
+    fn established(&self, tuple: FlowTuple) -> Option<&Relay> {
         // SAFETY: as in `relay`.
-        unsafe { RELAYED.get(store_key::<Ends, u64, 5>(ends, &mut MaybeUninit::uninit())) }
+        unsafe { RELAYED.get(store_key::<FlowTuple, u64, 5>(tuple, &mut MaybeUninit::uninit())) }
     }
 }
 
@@ -338,34 +338,34 @@ impl Tables for Maps {
     }
 
     #[inline(always)]
-    fn other_frontend(&self, flow: &Inner) -> Option<&Front> {
+    fn other_frontend(&self, flow: &BackendFlow) -> Option<&Frontend> {
         // SAFETY: elements are replaced whole. An evicted element may be reused immediately, but only for a frontend of
         // the same node.
         unsafe { OTHER_FRONTS.get(flow) }
     }
 
     #[inline(always)]
-    fn set_other_frontend(&self, flow: &Inner, front: &Front) {
+    fn set_other_frontend(&self, flow: &BackendFlow, frontend: &Frontend) {
         // If it fails, the next packet tries again.
-        let _ = OTHER_FRONTS.insert(flow, front, 0);
+        let _ = OTHER_FRONTS.insert(flow, frontend, 0);
         senders::exclude(&flow.backend.address, flow.backend.port.port);
         if let Some(default_frontend) = FRONTS.get_ptr_mut(flow.backend) {
             // SAFETY: the element is not freed while the program runs, and this field is only ever set.
-            unsafe { (&raw mut (*default_frontend).has_others).write_volatile(1) }
+            unsafe { (&raw mut (*default_frontend).has_other_frontends).write_volatile(1) }
         }
     }
 
     #[inline(always)]
-    fn remove_other_frontend(&self, flow: &Inner) {
+    fn remove_other_frontend(&self, flow: &BackendFlow) {
         // It may have been evicted already.
         let _ = OTHER_FRONTS.remove(flow);
     }
 
     #[inline(always)]
-    fn default_frontend(&self, endpoint: &Endpoint) -> Option<&Usual> {
+    fn default_frontend(&self, endpoint: &Endpoint) -> Option<&DefaultFrontend> {
         // SAFETY: as for services.
         let default_frontend = unsafe { FRONTS.get(*endpoint) }?;
-        if default_frontend.has_others != 0 {
+        if default_frontend.has_other_frontends != 0 {
             senders::exclude(&endpoint.address, endpoint.port.port);
         }
         Some(default_frontend)

@@ -17,7 +17,7 @@ pub fn set_enabled(data_dir: Option<PathBuf>, enabled: bool) -> Result<(), Failu
         return Err(failure.fix("specify the node, or its data directory with --data-dir"));
     }
 
-    switch.turn(enabled).and_then(|()| if enabled { Ok(()) } else { switch.clear() }).map_err(switch_failure)
+    switch.set_enabled(enabled).and_then(|()| if enabled { Ok(()) } else { switch.clear() }).map_err(switch_failure)
 }
 
 fn switch_failure(error: io::Error) -> Failure {

@@ -119,11 +119,11 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
     let firewall_missing = missing_rules(&needs, output);
     let mut cluster = None;
     if let Some((leader, token)) = joins.zip(token) {
-        let enrolment = Box::pin(join::enrol(leader, &token, join_as(&args), &server)).await?;
-        if let Some(warning) = &enrolment.warning {
+        let enrollment = Box::pin(join::enroll(leader, &token, join_as(&args), &server)).await?;
+        if let Some(warning) = &enrollment.warning {
             output.warn(warning);
         }
-        cluster = Some(enrolment.cluster);
+        cluster = Some(enrollment.cluster);
     } else if args.leader.is_some() {
         output.warn("--leader is ignored, because this machine already runs a node");
     }
@@ -206,7 +206,10 @@ fn missing_rules(needs: &[firewall::Need], output: &Output) -> Vec<String> {
     if !found.gaps.is_empty() {
         let active = found.active.join(" and ");
         output.warn(&format!("{active} blocks traffic that Orca needs; --open-firewall adds these rules:"));
-        found.gaps.iter().for_each(|gap| output.complain(&format!("  {}  # {}\n", gap.rule.shown(), gap.need.purpose)));
+        found
+            .gaps
+            .iter()
+            .for_each(|gap| output.print_to_stderr(&format!("  {}  # {}\n", gap.rule.shown(), gap.need.purpose)));
     }
     found.gaps.iter().map(|gap| gap.rule.shown()).collect()
 }

@@ -51,7 +51,7 @@ pub enum JoinAs {
 
 /// The result of joining a cluster.
 #[derive(Debug)]
-pub struct Enrolment {
+pub struct Enrollment {
     /// The name that this machine joined with. It is not known locally if the machine had already joined.
     pub name: Option<String>,
     pub role: NodeRole,
@@ -79,8 +79,8 @@ fn join_and_serve(
     args: &ServerArgs,
     output: &Output,
 ) -> Result<ExitCode, Failure> {
-    let enrolled = daemon::block_on(enrol(leader, token, kind, args))?;
-    let Enrolment { name, role, cluster, data, already, warning } = enrolled;
+    let enrolled = daemon::block_on(enroll(leader, token, kind, args))?;
+    let Enrollment { name, role, cluster, data, already, warning } = enrolled;
     if let Some(warning) = warning {
         output.warn(&warning);
     }
@@ -116,7 +116,7 @@ pub fn token(argument: Option<&str>) -> Result<String, Failure> {
 }
 
 /// Makes this machine a node of the cluster that the token is for, unless it is one already.
-pub async fn enrol(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) -> Result<Enrolment, Failure> {
+pub async fn enroll(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) -> Result<Enrollment, Failure> {
     let (role, witness) = match kind {
         JoinAs::Worker(role) => (role, false),
         JoinAs::Witness => (Some(NodeRole::Server), true),
@@ -143,7 +143,7 @@ pub async fn enrol(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) -
         let cluster = identity.cluster().to_string();
         let updated = Box::pin(update_addresses(&leader, identity, args.listen, &data)).await;
         let warning = updated.err().map(|reason| format!("the address {leader} was not saved: {reason}"));
-        return Ok(Enrolment { name: None, role, cluster, data, already: true, warning });
+        return Ok(Enrollment { name: None, role, cluster, data, already: true, warning });
     }
 
     let addresses = tokio::net::lookup_host(&leader).await.map(Iterator::collect::<Vec<_>>);
@@ -182,7 +182,7 @@ pub async fn enrol(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) -
     if witness {
         // An older server would ignore the field, and admit a server that receives replicas.
         let server = client.connection(RESPONSE_TIMEOUT).await.map_err(|error| request_failure(&leader, &error))?;
-        if server.agreed().cluster_version() < ClusterVersion::V2 {
+        if server.negotiated().cluster_version() < ClusterVersion::V2 {
             return Err(Failure::general(format!("the orca on {leader} does not support witnesses"))
                 .fix("upgrade all nodes, and repeat this command"));
         }
@@ -203,7 +203,7 @@ pub async fn enrol(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) -
     };
     let identity = key.into_identity(&joined.issued).map_err(|error| general_failure(&error))?;
     save_node(&data, &layout, listen, &joined, &identity)?;
-    Ok(Enrolment { name: Some(name), role: joined.role, cluster: joined.cluster, data, already: false, warning: None })
+    Ok(Enrollment { name: Some(name), role: joined.role, cluster: joined.cluster, data, already: false, warning: None })
 }
 
 /// The identity and role in the data directory, if it belongs to a node. A node of another cluster is refused.

@@ -72,7 +72,7 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
         }
         output.notice(&Text::plain(format!("server started; its data is in {}", server.data.display())));
 
-        let identity = match server.founded.take() {
+        let identity = match server.bootstrap_info.take() {
             Some(bootstrap) => {
                 daemon::introduce(&server, &bootstrap, output);
                 bootstrap.user
@@ -86,7 +86,7 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
         // An interrupt stops the server, so do not report that the deploy continues.
         let wait_policy = wait_policy.uninterrupted();
         let deployed = tokio::select! {
-            signal = server.until_told() => signal.map(|()| Some(stopped(output))),
+            signal = server.wait_for_stop() => signal.map(|()| Some(stopped(output))),
             result = deploy_project(&session, project_files, &args, wait_policy, output) => result.map(|()| None),
         };
 
@@ -94,10 +94,10 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
         let result = match deployed {
             Ok(Some(interrupted)) => Ok(interrupted),
             Ok(None) if follows => tokio::select! {
-                signal = server.until_told() => signal.and_then(|()| done()),
+                signal = server.wait_for_stop() => signal.and_then(|()| done()),
                 followed = status::follow_cluster(&session, output) => followed.and_then(|_| done()),
             },
-            Ok(None) => server.until_told().await.and_then(|()| done()),
+            Ok(None) => server.wait_for_stop().await.and_then(|()| done()),
             Err(failure) => Err(failure),
         };
 
@@ -200,8 +200,8 @@ async fn generate_secrets(session: &Session, output: &Output, project_files: &mu
     let Some(failure) = deploy::plan_failure(session, project_files).await? else { return Ok(()) };
 
     let mut names = BTreeSet::new();
-    let mut only_needs_random_secrets = !failure.unfit.is_empty();
-    for refusal in &failure.unfit {
+    let mut only_needs_random_secrets = !failure.conflicts.is_empty();
+    for refusal in &failure.conflicts {
         let Refusal::SecretsMissing { missing } = refusal else {
             only_needs_random_secrets = false;
             continue;
@@ -225,7 +225,7 @@ async fn generate_secrets(session: &Session, output: &Output, project_files: &mu
     for name in &names {
         secrets.push(SetSecret { name: name.clone(), value: random_text()? });
     }
-    session.ask(&Request::SetSecrets { secrets }).await?;
+    session.request(&Request::SetSecrets { secrets }).await?;
     for name in names {
         output.notice(&Text::plain(format!("secret {name} generated")));
     }

@@ -15,7 +15,7 @@ pub fn introduce(server: &Server, info: &BootstrapInfo, output: &Output) {
     let has_access = show_credentials(server, info, output);
     // Otherwise the next start shows the message again.
     if has_access && let Err(error) = info.told() {
-        output.complain(&format!("  the next start will show this again: {error}\n"));
+        output.print_to_stderr(&format!("  the next start will show this again: {error}\n"));
     }
 }
 
@@ -23,25 +23,27 @@ pub fn introduce(server: &Server, info: &BootstrapInfo, output: &Output) {
 fn show_credentials(server: &Server, info: &BootstrapInfo, output: &Output) -> bool {
     let name = info.name.as_str();
     let verb = if info.is_restored { "restored" } else { "bootstrapped" };
-    output.complain(&format!("cluster `{name}` {verb} in {}\n", server.data.display()));
+    output.print_to_stderr(&format!("cluster `{name}` {verb} in {}\n", server.data.display()));
 
     match write_bootstrapped(name, server.address().into_iter().collect(), Credential::Identity(&info.user)) {
-        Ok(contexts) => output.complain(&format!("  credentials for this user are saved in {}\n", contexts.display())),
+        Ok(contexts) => {
+            output.print_to_stderr(&format!("  credentials for this user are saved in {}\n", contexts.display()))
+        }
         // A service may have no home directory. The cluster still exists, and the token below grants access.
         Err(failure) => {
-            output.complain(&format!("  credentials for this user could not be saved: {}\n", failure.message))
+            output.print_to_stderr(&format!("  credentials for this user could not be saved: {}\n", failure.message))
         }
     }
 
     if let Some(key) = &info.unseal_key {
-        output.complain(&format!(
+        output.print_to_stderr(&format!(
             "  keep a copy of {}: without it the secrets in a backup cannot be decrypted\n",
             key.display()
         ));
     }
 
     if io::stderr().is_terminal() {
-        output.complain(&format!("  admin token, shown only once: {}\n", *info.token));
+        output.print_to_stderr(&format!("  admin token, shown only once: {}\n", *info.token));
         return true;
     }
 
@@ -49,8 +51,8 @@ fn show_credentials(server: &Server, info: &BootstrapInfo, output: &Output) -> b
     let file = Layout::new(&server.data).admin().join("token");
     let text = Zeroizing::new(format!("{}\n", *info.token));
     match private::replace(&file, text.as_bytes()) {
-        Ok(()) => output.complain(&format!("  admin token: saved in {}\n", file.display())),
-        Err(error) => output.complain(&format!("  admin token could not be saved: {error}\n")),
+        Ok(()) => output.print_to_stderr(&format!("  admin token: saved in {}\n", file.display())),
+        Err(error) => output.print_to_stderr(&format!("  admin token could not be saved: {error}\n")),
     }
     file.exists()
 }

@@ -399,7 +399,7 @@ mod tests {
         let load = InFlight { requests, ..InFlight::default() };
         let in_flight = [(ReplicaId(7), load)].into_iter().filter(|(_, load)| load.requests > 0).collect();
         let traffic = Traffic { started: Timestamp(3), in_flight, ..Traffic::default() };
-        HandoverCounters { is_choosing: requests > 0, is_final: requests == 0, traffic }
+        HandoverCounters { is_routing: requests > 0, is_final: requests == 0, traffic }
     }
 
     /// Uses this listener for HTTP, and another one for HTTPS.
@@ -490,7 +490,7 @@ mod tests {
         old.abort();
         wait_for_report(&mut reports, |report| report.is_final).await;
         let traffic = Traffic { started: Timestamp(3), gaps: 1, ..Traffic::default() };
-        assert_eq!(*reports.borrow(), HandoverCounters { is_choosing: false, is_final: true, traffic });
+        assert_eq!(*reports.borrow(), HandoverCounters { is_routing: false, is_final: true, traffic });
     }
 
     async fn wait_for_report(

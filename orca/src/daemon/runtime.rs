@@ -57,7 +57,7 @@ pub fn start_modules(
     let runtime = BackgroundRuntime(Some(orca_wasm::runtime(machine.threads()).map_err(|error| to_failure(&error))?));
 
     // The binary of this process, even if the file on disk has been replaced.
-    let compiler = orca_wasm::Compiler::Apart {
+    let compiler = orca_wasm::Compiler::ChildProcess {
         program: PathBuf::from("/proc/self/exe"),
         threads: machine.threads().get(),
         available_memory: || Machine::now().memory_available,

@@ -179,7 +179,7 @@ pub async fn stop_within(max: Duration, shutdown: impl Future<Output = ()>) {
                 warn!("shutdown did not complete within {} s; exiting anyway", max.as_secs());
             }
         }
-        () = signals.told() => info!("received a second signal; exiting immediately"),
+        () = signals.recv() => info!("received a second signal; exiting immediately"),
     }
 }
 

@@ -205,7 +205,7 @@ impl Server {
         Ok(Server {
             proxy: dataplane.addresses(),
             data,
-            founded: bootstrap_info,
+            bootstrap_info,
             control_address,
             dataplane,
             mesh,

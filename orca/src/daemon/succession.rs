@@ -118,7 +118,7 @@ impl Server {
 
         tokio::select! {
             () = handed_over => {}
-            () = signals.told() => {
+            () = signals.recv() => {
                 systemd::stopping();
                 forwarded.prepare_stop();
                 let shutdown = async {

@@ -24,7 +24,7 @@ pub struct Plan {
 
 impl Bed {
     /// Creates the machines, each with an engine that has the images.
-    pub fn equip(&self, plan: &Plan) -> Result<Vec<Machine<'_>>> {
+    pub fn create_machines(&self, plan: &Plan) -> Result<Vec<Machine<'_>>> {
         self.up()?;
         let machines: Vec<Machine<'_>> = (1..=plan.servers + plan.agents).map(|number| self.machine(number)).collect();
         for machine in &machines {
@@ -41,10 +41,10 @@ impl Bed {
     }
 
     /// Creates the machines and the cluster. The first machine bootstraps it, and the others join with tokens.
-    pub fn form(&self, plan: &Plan) -> Result<()> {
-        let machines = self.equip(plan)?;
+    pub fn create_cluster(&self, plan: &Plan) -> Result<()> {
+        let machines = self.create_machines(plan)?;
         let Some((first, others)) = machines.split_first() else { return Ok(()) };
-        first.found()?;
+        first.bootstrap()?;
         for machine in others {
             machine.join(first, if machine.number() <= plan.servers { "--server" } else { "--agent" })?;
         }
@@ -75,7 +75,7 @@ impl Machine<'_> {
     }
 
     /// Bootstraps a cluster on this machine.
-    pub fn found(&self) -> Result<()> {
+    pub fn bootstrap(&self) -> Result<()> {
         if self.has_systemd()? {
             self.orca(&["install-service"])?;
             self.run("systemctl", &["start", "orca"])?;

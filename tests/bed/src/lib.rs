@@ -191,7 +191,7 @@ impl Bed {
     }
 
     /// Drops this percentage of the UDP packets between machines; 0 drops none.
-    pub fn lose(&self, percent: u8) -> Result<()> {
+    pub fn set_packet_loss(&self, percent: u8) -> Result<()> {
         self.apply_filter_rules(&format!(
             "add chain bridge part loss {{ type filter hook forward priority 1; }}\nflush chain bridge part loss\n{}",
             match percent {

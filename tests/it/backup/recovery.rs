@@ -2,7 +2,9 @@
 
 use orca_test_bed::Init;
 
-use crate::support::{Cluster, Ran, Running, WAIT_TIMEOUT, container, module, request, requires_machines, wait_until};
+use crate::support::{
+    Cluster, CommandOutput, Running, WAIT_TIMEOUT, container, module, request, requires_machines, wait_until,
+};
 
 const RUNBOOK: &str = include_str!("../../../docs/disaster-recovery.md");
 
@@ -21,7 +23,7 @@ fn get(machines: &Cluster, service: &str, path: &str) -> Option<String> {
 fn the_runbook_restores_three_lost_servers() {
     requires_machines!();
     let machines = Cluster::machines(3, Init::Systemd);
-    machines.machine(1).found().unwrap();
+    machines.machine(1).bootstrap().unwrap();
     for other in [2, 3] {
         machines.machine(other).join(&machines.machine(1), "--server").unwrap();
     }
@@ -50,7 +52,8 @@ fn the_runbook_restores_three_lost_servers() {
     // The step can be repeated if it was killed just before its final rename, and also after it has completed.
     run_shell(&machines, 1, "mv /var/lib/orca/raft /var/lib/orca/raft.restoring");
     run_runbook_step(&machines, &key, 1, create, "");
-    run_runbook_step(&machines, &key, 1, create, "").says(&["orca backup restore shop/db", "orca-test/app:local"]);
+    run_runbook_step(&machines, &key, 1, create, "")
+        .assert_stderr_contains(&["orca backup restore shop/db", "orca-test/app:local"]);
     run_runbook_step(&machines, &key, 1, start, "");
 
     for other in [2, 3] {
@@ -75,12 +78,12 @@ fn the_runbook_restores_three_lost_servers() {
 }
 
 /// Runs a block of the runbook with the variables that it expects. `key` is the repository's password.
-fn run_runbook_step(machines: &Cluster, key: &str, machine: u8, script: &str, token: &str) -> Ran {
+fn run_runbook_step(machines: &Cluster, key: &str, machine: u8, script: &str, token: &str) -> CommandOutput {
     let mut command = machines.machine(machine).command("env").unwrap();
     command.args(["RESTIC_REPOSITORY=/mnt/backups", "UNSEAL_KEY_FILE=/root/unseal.key"]);
     command.arg(format!("RESTIC_PASSWORD={}", key.trim())).arg(format!("JOIN_TOKEN={token}"));
     command.arg(format!("FIRST_SERVER={}", machines.machine(1).control())).args(["sh", "-ec", script]);
-    Running::start(command, b"").end().succeeded()
+    Running::start(command, b"").wait().succeeded()
 }
 
 fn wait_for_three_nodes(machines: &Cluster) {
@@ -88,6 +91,6 @@ fn wait_for_three_nodes(machines: &Cluster) {
     wait_until("three nodes", WAIT_TIMEOUT, || alive() == 3);
 }
 
-fn run_shell(machines: &Cluster, machine: u8, script: &str) -> Ran {
+fn run_shell(machines: &Cluster, machine: u8, script: &str) -> CommandOutput {
     machines.run(machine, &["sh", "-ec", script]).succeeded()
 }

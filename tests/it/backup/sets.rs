@@ -38,11 +38,11 @@ fn all_volumes_are_restored_from_one_instant_and_the_replaced_data_is_kept() {
     let set = create_backup(&fixture, &[]);
     assert_eq!((set.len(), &set[0]["at"]), (2, &set[1]["at"]), "{set:?}");
     assert!(set.iter().all(|snapshot| snapshot["copied"] == "frozen"), "{set:?}");
-    node.orca(&["status", &web]).succeeded().prints(&["cache: not backed up"]);
+    node.orca(&["status", &web]).succeeded().assert_stdout_contains(&["cache: not backed up"]);
 
     write_all_files(&rows, "second");
     assert_eq!(create_backup(&fixture, &["--exclude", "wal"]).len(), 1);
-    node.orca(&["backup", "create", &web, "--exclude", "wall"]).exited(2).says(&["no volume `wall`"]);
+    node.orca(&["backup", "create", &web, "--exclude", "wall"]).exited(2).assert_stderr_contains(&["no volume `wall`"]);
 
     let restored =
         node.orca(&["backup", "restore", &web, "-y", "--snapshot", set[1]["id"].as_str().unwrap()]).succeeded();
@@ -70,7 +70,7 @@ fn a_missing_volume_is_not_backed_up_and_can_be_restored_after_a_rename() {
     create_backup(&fixture, &[]);
 
     let renamed = container("web", "1", &VOLUME.replace("\"data\"", "\"store\""));
-    node.deploy(&renamed).exited(6).says(&["orca volume rename", "--allow-empty-volumes"]);
+    node.deploy(&renamed).exited(6).assert_stderr_contains(&["orca volume rename", "--allow-empty-volumes"]);
     node.orca(&["volume", "rename", "data", "store"]).succeeded();
     node.deploy(&renamed).succeeded();
 
@@ -81,7 +81,7 @@ fn a_missing_volume_is_not_backed_up_and_can_be_restored_after_a_rename() {
         node.orca(&["volume", "ls"]).succeeded().stdout.contains("missing")
     });
 
-    node.orca(&["backup", "create", &web]).exited(1).prints(&["it is missing on its node"]);
+    node.orca(&["backup", "create", &web]).exited(1).assert_stdout_contains(&["it is missing on its node"]);
     node.orca(&["backup", "restore", &web, "-y"]).succeeded();
     assert_eq!(node.text("web", "/file?/data/row"), "precious");
 }
@@ -93,14 +93,14 @@ fn a_drill_runs_the_check_on_a_copy_and_a_copy_without_a_pause_is_a_warning() {
     let node = &fixture.node;
     let web = fixture.node.name("web");
     deploy_with_check(node, "\"write\", \"/data/checked\"");
-    node.orca(&["backup", "create", &web]).succeeded().prints(&["warning: not a point-in-time copy"]);
-    node.orca(&["status", &web]).succeeded().prints(&["warning: not a point-in-time copy"]);
-    node.orca(&["events", &web]).succeeded().prints(&["not a point-in-time copy"]);
+    node.orca(&["backup", "create", &web]).succeeded().assert_stdout_contains(&["warning: not a point-in-time copy"]);
+    node.orca(&["status", &web]).succeeded().assert_stdout_contains(&["warning: not a point-in-time copy"]);
+    node.orca(&["events", &web]).succeeded().assert_stdout_contains(&["not a point-in-time copy"]);
 
-    node.orca(&["backup", "drill", &web]).succeeded().prints(&["restorable as of"]);
+    node.orca(&["backup", "drill", &web]).succeeded().assert_stdout_contains(&["restorable as of"]);
     assert!(!fixture.volume().join("checked").exists());
     deploy_with_check(node, "\"exit\", \"3\"");
-    node.orca(&["backup", "drill", &web]).exited(1).prints(&["the check command exited with 3"]);
+    node.orca(&["backup", "drill", &web]).exited(1).assert_stdout_contains(&["the check command exited with 3"]);
     let filter = format!("name=orca-{}.", node.project());
     assert_eq!(docker(&["volume", "ls", "--quiet", "--filter", &filter]).lines().count(), 1);
 }

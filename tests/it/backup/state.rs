@@ -22,12 +22,15 @@ fn a_new_server_is_restored_from_the_backups_after_all_servers_are_lost() {
 
     let unseal_key = node.unseal_key();
     let key_path = unseal_key.to_str().unwrap();
-    node.orca(&["backup", "create"]).succeeded().prints(&["cluster state"]).says(&["orca backup key", key_path]);
-    node.orca(&["backup", "drill"]).succeeded().prints(&["cluster state  restorable as of"]);
-    node.orca(&["backup", "list"]).succeeded().prints(&["cluster state", "1 backup"]);
+    node.orca(&["backup", "create"])
+        .succeeded()
+        .assert_stdout_contains(&["cluster state"])
+        .assert_stderr_contains(&["orca backup key", key_path]);
+    node.orca(&["backup", "drill"]).succeeded().assert_stdout_contains(&["cluster state  restorable as of"]);
+    node.orca(&["backup", "list"]).succeeded().assert_stdout_contains(&["cluster state", "1 backup"]);
     let file = node.directory().join("cluster.orca");
     let to_file = ["backup", "restore", "--state", file.to_str().unwrap()];
-    node.orca(&to_file).succeeded().says(&["orca snapshot restore", key_path]);
+    node.orca(&to_file).succeeded().assert_stderr_contains(&["orca snapshot restore", key_path]);
 
     // Keep what an operator stores elsewhere: the repository, its key and the unseal key. Everything else is deleted.
     let elsewhere = node.directory().join("elsewhere");
@@ -55,13 +58,13 @@ fn a_new_server_is_restored_from_the_backups_after_all_servers_are_lost() {
     let server = ["--data-dir", data.to_str().unwrap(), "--name", "n1", "--http", &proxy, "--listen", &control];
     let restore = [&["snapshot", "restore", saved.to_str().unwrap()], server.as_slice()].concat();
     let restore_hint = format!("orca backup restore {web}");
-    node.orca(&restore).succeeded().says(&[&restore_hint]);
+    node.orca(&restore).succeeded().assert_stderr_contains(&[&restore_hint]);
     fixture.node.boot();
 
     let node = &fixture.node;
     wait_until("the server to report", WAIT_TIMEOUT, || node.orca(&["why", &web]).stdout.contains(&restore_hint));
     assert!(crate::support::container_ids(node, "web").is_empty(), "the service waits for its data");
-    node.orca(&["backup", "create"]).exited(1).prints(&[&restore_hint]);
+    node.orca(&["backup", "create"]).exited(1).assert_stdout_contains(&[&restore_hint]);
     node.orca(&["backup", "restore", &web, "-y"]).succeeded();
     wait_until("the service to run again", WAIT_TIMEOUT, || {
         node.get("web", "/version").is_ok_and(|response| response.status == 200)

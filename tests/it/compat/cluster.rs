@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::compare::walk;
 use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, Release, fixtures};
-use crate::support::{Answer, Node, Setup, WAIT_TIMEOUT, docker, requires_docker, wait_for, wait_until};
+use crate::support::{HttpResponse, Node, Setup, WAIT_TIMEOUT, docker, requires_docker, wait_for, wait_until};
 
 /// The project that `write-cluster.sh` leaves running.
 const PROJECT: &str = "compat";
@@ -395,7 +395,7 @@ fn check_backup_restore(release: Release) {
 }
 
 /// Requests the file that the release wrote to the volume of `db`, as soon as that service is ready.
-fn read_row(node: &Node) -> Answer {
+fn read_row(node: &Node) -> HttpResponse {
     wait_for("a ready replica of db", WAIT_TIMEOUT, || {
         node.get("db", "/file?/data/row").ok().filter(|response| response.status != 503)
     })

@@ -67,7 +67,7 @@ fn formats() -> Vec<Format> {
         format::<mesh::Connected>("mesh-response"),
         format::<peer::PeerRequest>("peer-request"),
         format::<peer::Forwarded>("peer-forwarded"),
-        format::<peer::Go>("peer-proceed"),
+        format::<peer::Execute>("peer-proceed"),
         format::<peer::KeepModuleResponse>("peer-module-stored"),
         format::<agent::AttachInput>("attach-input"),
         format::<agent::AttachOutput>("attach-output"),

@@ -62,7 +62,7 @@ impl Release {
         // A joined server has an absolute link to its sealing key.
         tar.arg(format!("--transform=s,^/tmp/orca-fixture/{directory},{},RH", into.display()));
         tar.arg("--directory").arg(into).arg(directory);
-        Running::start(tar, b"").end().succeeded();
+        Running::start(tar, b"").wait().succeeded();
     }
 
     /// Requires every line of the record to be in `current`. Recording again keeps only the lines that both runs

@@ -10,7 +10,7 @@ use super::files;
 use super::project::{Project, Role, Service};
 use super::traffic::Traffic;
 use super::versions::{self, VISITOR_PORT};
-use crate::support::{Cluster, Ran, WAIT_TIMEOUT, wait_until};
+use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, wait_until};
 
 const NODES: [u8; 3] = [1, 2, 3];
 const IMAGES: [&str; 5] = [
@@ -91,7 +91,7 @@ impl Shop {
     }
 
     /// Writes the files for `requested` and deploys them.
-    pub fn deploy(&mut self, flags: &[&str], requested: &Project, outcome: Outcome) -> Ran {
+    pub fn deploy(&mut self, flags: &[&str], requested: &Project, outcome: Outcome) -> CommandOutput {
         files::write(requested, &self.machines.shared().join("shop"));
         self.run(&[&DEPLOY, flags].concat(), requested, outcome)
     }
@@ -100,7 +100,7 @@ impl Shop {
     ///
     /// The expected state follows from the actual exit code. A false success is therefore reported with its effect on
     /// the clients.
-    pub fn run(&mut self, arguments: &[&str], requested: &Project, outcome: Outcome) -> Ran {
+    pub fn run(&mut self, arguments: &[&str], requested: &Project, outcome: Outcome) -> CommandOutput {
         let mut unavailable = self.removed_roles();
         unavailable.extend(outcome.interrupted);
 
@@ -114,7 +114,7 @@ impl Shop {
         output
     }
 
-    fn check(&mut self, output: &Ran, outcome: Outcome, unavailable: &[Role]) {
+    fn check(&mut self, output: &CommandOutput, outcome: Outcome, unavailable: &[Role]) {
         let mut violations = self.traffic.check_requests(unavailable);
         violations.extend(versions::check(&self.serving, &addresses(&self.machines)));
 
@@ -129,14 +129,14 @@ impl Shop {
             self.fail(output, &violations);
         }
 
-        eprintln!("        exit {} after {:.1?}, {} rows", output.code, output.took, self.traffic.row_count());
+        eprintln!("        exit {} after {:.1?}, {} rows", output.code, output.elapsed, self.traffic.row_count());
     }
 
     fn removed_roles(&self) -> Vec<Role> {
         Role::ALL.into_iter().filter(|role| !self.serving[*role].is_deployed).collect()
     }
 
-    fn fail(&self, output: &Ran, violations: &[String]) -> ! {
+    fn fail(&self, output: &CommandOutput, violations: &[String]) -> ! {
         self.print_output(&["ps"]);
         self.print_output(&["events", "--last", "40"]);
         for role in Role::ALL {

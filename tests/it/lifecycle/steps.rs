@@ -104,7 +104,7 @@ fn rename_stateless_service(shop: &mut Shop, role: Role) {
 fn rename_store(shop: &mut Shop, role: Role) {
     let project = with_new_name(shop, role);
 
-    shop.deploy(&[], &project, Outcome::REFUSED).says(&["--prune"]);
+    shop.deploy(&[], &project, Outcome::REFUSED).assert_stderr_contains(&["--prune"]);
     shop.deploy(&["--prune"], &project, Outcome::COMPLETE.interrupting(role));
 }
 
@@ -114,7 +114,7 @@ fn rename_volume(shop: &mut Shop, role: Role) {
     let old_name = format!("shop/{}", project[role].volume);
     project[role].volume = format!("{role}-data-{}", shop.next_number());
 
-    shop.deploy(&[], &project, Outcome::REFUSED).says(&["orca volume rename"]);
+    shop.deploy(&[], &project, Outcome::REFUSED).assert_stderr_contains(&["orca volume rename"]);
     shop.run(&["volume", "rename", &old_name, &project[role].volume], &project, Outcome::COMPLETE);
 
     // The next replica must get the data, and so must a revision from before the rename.

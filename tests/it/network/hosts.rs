@@ -43,7 +43,7 @@ fn the_tunnel_works_behind_ufw_with_the_suggested_rules() {
     let machines = Cluster::machines(2, Init::Systemd);
     for node in [1, 2] {
         machines.run(node, &["ufw", "--force", "enable"]).succeeded();
-        machines.run(node, &["ufw", "status", "verbose"]).succeeded().prints(&["deny (incoming)"]);
+        machines.run(node, &["ufw", "status", "verbose"]).succeeded().assert_stdout_contains(&["deny (incoming)"]);
     }
 
     // The second machine needs its rules before it joins, and both have the same ports.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use orca_test_bed::Init;
 
-use crate::support::{Cluster, Dialog, WAIT_TIMEOUT, wait_for, wait_until};
+use crate::support::{Cluster, ExecSession, WAIT_TIMEOUT, wait_for, wait_until};
 
 const IMAGE: &str = "orca-test/lookup:1";
 const PROGRAMS: [&str; 2] = ["/lookup-musl", "/lookup-go"];
@@ -33,7 +33,7 @@ fn musl_and_go_resolve_services_during_restarts_and_slow_external_names() {
     machine.orca(1, &["deploy", "-y", "-f", "/root/service.toml"]).succeeded();
     machine.deploy(1, &format!("[[service]]\nname = \"web\"\nimage = \"{IMAGE}\"\nport = 8080\n")).succeeded();
     let web = machine.container(1, "it/web");
-    let mut clients = PROGRAMS.map(|program| Dialog::start(&machine, 1, &web, &[program]));
+    let mut clients = PROGRAMS.map(|program| ExecSession::start(&machine, 1, &web, &[program]));
     let (expected, _) = wait_for("the service's address", WAIT_TIMEOUT, || {
         Some(look_up(&mut clients, "api.other").0)
             .filter(|found| found.iter().all(|address| address.starts_with("10.212.")))
@@ -66,8 +66,8 @@ fn musl_and_go_resolve_services_during_restarts_and_slow_external_names() {
 }
 
 /// Resolves a name with both programs, and returns their results and the elapsed time.
-fn look_up(clients: &mut [Dialog; 2], name: &str) -> ([String; 2], Duration) {
+fn look_up(clients: &mut [ExecSession; 2], name: &str) -> ([String; 2], Duration) {
     let start_time = Instant::now();
     clients.iter_mut().for_each(|client| client.send(name));
-    (clients.each_mut().map(Dialog::receive), start_time.elapsed())
+    (clients.each_mut().map(ExecSession::receive), start_time.elapsed())
 }

@@ -4,18 +4,18 @@ use serde_json::{Value, json};
 
 use super::install::{Install, list, machine_of};
 use super::project::Project;
-use crate::support::{Ran, WAIT_TIMEOUT, wait_for, wait_until};
+use crate::support::{CommandOutput, WAIT_TIMEOUT, wait_for, wait_until};
 
 /// Fails unless the response of a long operation has a step of this kind.
 #[track_caller]
-fn assert_step(response: &Ran, kind: &str) {
+fn assert_step(response: &CommandOutput, kind: &str) {
     assert!(response.json_lines().iter().any(|step| step[kind].is_object()), "no step `{kind}`: {response}");
 }
 
 pub fn job(install: &Install) {
     let toml = "[[job]]\nname = \"report\"\nimage = \"orca-test/app:1\"\ncommand = [\"echo\", \"job-output\"]\n";
     let path = format!("services/{}", Project::from_toml(install, "report", toml).service);
-    install.api("GET", "jobs", None).prints(&["report/report"]);
+    install.api("GET", "jobs", None).assert_stdout_contains(&["report/report"]);
 
     let started = install.api("POST", &format!("{path}/run"), None).json();
     let (attempt, _) = wait_for(&format!("the result of {started}"), WAIT_TIMEOUT, || {

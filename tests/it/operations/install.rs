@@ -7,7 +7,7 @@ use std::time::Duration;
 use orca_test_bed::Init;
 use serde_json::Value;
 
-use crate::support::{Cluster, Ran, WAIT_TIMEOUT, orca_binary, request, wait_for};
+use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, orca_binary, request, wait_for};
 
 const MACHINES: [u8; 3] = [1, 2, 3];
 const API_CERTIFICATE: &str = "/root/orca.pem";
@@ -120,7 +120,7 @@ impl Install {
     }
 
     /// Sends an HTTPS request to a follower, which forwards it to the leader. `path` is relative to `/api/v1`.
-    pub fn curl(&self, path: &str, options: &[&str]) -> Ran {
+    pub fn curl(&self, path: &str, options: &[&str]) -> CommandOutput {
         let url = format!("https://{}/api/v1/{path}", self.cluster.machine(self.followers()[0]).control());
         let curl = ["curl", "--silent", "--show-error", "--fail-with-body", "--max-time", "120"];
         self.cluster.run(1, &[curl.as_slice(), &["--cacert", API_CERTIFICATE, url.as_str()], options].concat())
@@ -128,7 +128,7 @@ impl Install {
 
     /// Sends a request as the administrator. It must succeed, and its response must be complete.
     #[track_caller]
-    pub fn api(&self, method: &str, path: &str, body: Option<&Value>) -> Ran {
+    pub fn api(&self, method: &str, path: &str, body: Option<&Value>) -> CommandOutput {
         let bearer = format!("Authorization: Bearer {}", self.token);
         let body = body.map(ToString::to_string);
         let mut options = vec!["--request", method, "--header", bearer.as_str()];

@@ -45,7 +45,10 @@ pub fn with_data(install: &Install) {
     let original_identity = identity(&shop);
     let earlier = read_number(install, &shop.host, "z");
 
-    shop.in_directory("orca env create pr-1 --with-data").succeeded().prints(&[COPY]).says(&["/data is a copy of"]);
+    shop.in_directory("orca env create pr-1 --with-data")
+        .succeeded()
+        .assert_stdout_contains(&[COPY])
+        .assert_stderr_contains(&["/data is a copy of"]);
     install.wait_for_body(COPY, NOTE, "original");
     let first = read_number(install, COPY, "a");
     let last = read_number(install, COPY, "z");
@@ -106,5 +109,5 @@ fn deliver_pull_request_event(install: &Install, path: &str, secret: &str, actio
     let (response, _) = wait_for("a server that accepts the signature", WAIT_TIMEOUT, || {
         Some(install.curl(path, &options)).filter(|output| !output.stderr.contains("status 401"))
     });
-    response.succeeded().says(&["status 202"]);
+    response.succeeded().assert_stderr_contains(&["status 202"]);
 }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::install::{Install, list, machine_of};
-use crate::support::{Ran, WAIT_TIMEOUT, container, wait_for, wait_until};
+use crate::support::{CommandOutput, WAIT_TIMEOUT, container, wait_for, wait_until};
 
 /// The path at which the application serves the file that [`Project::write_note`] writes.
 pub const NOTE: &str = "/file?/data/note";
@@ -42,7 +42,7 @@ impl<'a> Project<'a> {
     }
 
     /// Runs a shell command in the project's directory.
-    pub fn in_directory(&self, command: &str) -> Ran {
+    pub fn in_directory(&self, command: &str) -> CommandOutput {
         self.install.cluster.run(1, &["sh", "-ec", &format!("cd /root/{}; {command}", self.name)])
     }
 

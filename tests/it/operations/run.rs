@@ -30,18 +30,22 @@ pub fn with_terminal(install: &Install) {
     });
     assert_eq!(command_node, node);
 
-    terminal.runs("typed-line");
+    terminal.run_line("typed-line");
     wait_until("the echo and the output", WAIT_TIMEOUT, || terminal.screen().matches("typed-line").count() >= 2);
-    terminal.presses("C-d");
-    terminal.sees("cat ended with 0");
+    terminal.press_key("C-d");
+    terminal.wait_for_text("cat ended with 0");
 
     run_in_terminal(&terminal, &project, "size");
-    terminal.sees("100x30");
-    terminal.sees("size ended with 0");
+    terminal.wait_for_text("100x30");
+    terminal.wait_for_text("size ended with 0");
 }
 
 /// Enters an `orca run` command, followed by an `echo` of its exit code.
 fn run_in_terminal(terminal: &Terminal, project: &Project<'_>, command: &str) {
     let orca = orca_binary();
-    terminal.runs(&format!("{} run {} -- {command}; echo {command} ended with $?", orca.display(), project.service));
+    terminal.run_line(&format!(
+        "{} run {} -- {command}; echo {command} ended with $?",
+        orca.display(),
+        project.service
+    ));
 }

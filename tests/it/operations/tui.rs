@@ -14,25 +14,25 @@ fn dashboard(install: &Install) -> Terminal {
 /// Enters a command, and responds to its prompt.
 #[track_caller]
 fn respond(terminal: &Terminal, command: &str, prompt: &str, key: &str) {
-    terminal.runs(command);
-    terminal.sees(prompt);
-    terminal.types(key);
+    terminal.run_line(command);
+    terminal.wait_for_text(prompt);
+    terminal.type_text(key);
 }
 
 pub fn backup_and_restore(install: &Install) {
     let project = Project::with_volume(install, "ledger", "");
     let terminal = dashboard(install);
     respond(&terminal, ":backup ledger", "Back up the volumes of ledger/ledger?", "y");
-    terminal.sees("Backup of ledger/ledger finished");
-    terminal.sees("ledger/data: backup");
+    terminal.wait_for_text("Backup of ledger/ledger finished");
+    terminal.wait_for_text("ledger/data: backup");
 
     project.write_note("overwritten");
     let prompt = "Stop ledger/ledger and replace the data";
     respond(&terminal, ":restore ledger", prompt, "n");
-    terminal.sees("cancelled");
+    terminal.wait_for_text("cancelled");
     assert_eq!(install.get(&project.host, NOTE).as_deref(), Some("overwritten"));
     respond(&terminal, ":restore ledger", prompt, "y");
-    terminal.sees("Restore of ledger/ledger finished");
+    terminal.wait_for_text("Restore of ledger/ledger finished");
     project.wait_for_note("original");
 }
 
@@ -55,31 +55,31 @@ fn blog_webhook(install: &Install) -> Option<Value> {
 pub fn webhooks(install: &Install) {
     let project = Project::stateless(install, "blog");
     let terminal = dashboard(install);
-    terminal.runs(":webhooks");
-    terminal.types("a");
-    terminal.sees("New webhook");
-    terminal.types("myorg/blog");
-    (0..3).for_each(|_| terminal.presses("Tab"));
-    terminal.runs(&project.service);
-    terminal.sees("Secret (shown only once)");
+    terminal.run_line(":webhooks");
+    terminal.type_text("a");
+    terminal.wait_for_text("New webhook");
+    terminal.type_text("myorg/blog");
+    (0..3).for_each(|_| terminal.press_key("Tab"));
+    terminal.run_line(&project.service);
+    terminal.wait_for_text("Secret (shown only once)");
     let created = blog_webhook(install).unwrap();
 
-    terminal.runs(":webhooks");
-    terminal.runs("/blog");
-    terminal.sees("Webhooks  1  /blog");
-    terminal.types("e");
-    terminal.sees("Edit webhook");
-    terminal.presses("Tab");
-    terminal.presses("C-u");
-    terminal.runs("release");
-    terminal.sees("was changed");
+    terminal.run_line(":webhooks");
+    terminal.run_line("/blog");
+    terminal.wait_for_text("Webhooks  1  /blog");
+    terminal.type_text("e");
+    terminal.wait_for_text("Edit webhook");
+    terminal.press_key("Tab");
+    terminal.press_key("C-u");
+    terminal.run_line("release");
+    terminal.wait_for_text("was changed");
     let edited = blog_webhook(install).unwrap();
     assert_eq!((edited["branch"].as_str(), &edited["url"]), (Some("release"), &created["url"]));
 
-    terminal.presses("C-d");
-    terminal.sees("Remove webhook");
-    terminal.types("y");
-    terminal.sees("Webhooks  0  /blog");
+    terminal.press_key("C-d");
+    terminal.wait_for_text("Remove webhook");
+    terminal.type_text("y");
+    terminal.wait_for_text("Webhooks  0  /blog");
     assert_eq!(blog_webhook(install), None);
 }
 
@@ -87,13 +87,13 @@ pub fn drain(install: &Install) {
     let project = Project::stateless(install, "worker");
     let machine = project.machine();
     let terminal = dashboard(install);
-    terminal.runs(":nodes");
+    terminal.run_line(":nodes");
     respond(&terminal, &format!(":drain n{machine}"), &format!("Drain n{machine}"), "y");
-    terminal.sees("alive, drain");
+    terminal.wait_for_text("alive, drain");
     project.wait_until_moved_from(machine);
 
     respond(&terminal, &format!(":undrain n{machine}"), "Allow replicas on", "y");
-    terminal.sees("accepts replicas again");
+    terminal.wait_for_text("accepts replicas again");
     assert!(install.nodes().iter().all(|node| node["duty"] == "serve"));
 }
 
@@ -102,11 +102,11 @@ pub fn failover(install: &Install) {
     let [follower, _] = install.followers();
     let project = Project::pinned(install, "search", follower);
     let terminal = Terminal::dashboard(install.client(leader));
-    terminal.runs(&format!("/{}", project.service));
-    terminal.sees("Services  1  /search");
+    terminal.run_line(&format!("/{}", project.service));
+    terminal.wait_for_text("Services  1  /search");
 
     install.cluster.run(leader, &["systemctl", "stop", "orca"]).succeeded();
     let scale = ["scale", project.service.as_str(), "2"];
     wait_until("a new leader to scale the service", WAIT_TIMEOUT, || install.cluster.orca(follower, &scale).code == 0);
-    terminal.sees(" 2/2 ");
+    terminal.wait_for_text(" 2/2 ");
 }

@@ -20,6 +20,6 @@ fn a_write_fails_over_from_a_partitioned_leader() {
 
     cluster.bed().cut(leader, &[1, 2, 3], Direction::Both).unwrap();
     let write = cluster.orca_from_here(&["secrets", "set", "AFTER_CUT"], "value").succeeded();
-    assert!(write.took < WRITE_MAX, "the write took {:?}", write.took);
-    cluster.orca_from_here(&["secrets", "list"], "").succeeded().prints(&["AFTER_CUT"]);
+    assert!(write.elapsed < WRITE_MAX, "the write took {:?}", write.elapsed);
+    cluster.orca_from_here(&["secrets", "list"], "").succeeded().assert_stdout_contains(&["AFTER_CUT"]);
 }

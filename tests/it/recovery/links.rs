@@ -59,24 +59,24 @@ fn a_blocked_mesh_port_is_reported_and_a_cut_link_to_the_leader_keeps_the_databa
     wait_until("n2 to be declared dead", WAIT_TIMEOUT, || node(&cluster, 2)["condition"] == "dead");
     cluster.deploy(1, &web("2")).succeeded();
     for load in loads {
-        load.go_on(100);
+        load.wait_for_responses(100);
         let tally = load.stop();
         assert_eq!(tally.failed(), 0, "{tally}");
     }
     assert_eq!(db_status(&cluster, 1), Some(503));
     let mut diagnosis = Diagnosis::default();
-    diagnosis.broken(&cluster, "cut link", &[1], &[Cause::new("node-cut-off", "n2 leader").affecting("db")]);
+    diagnosis.check_broken(&cluster, "cut link", &[1], &[Cause::new("node-cut-off", "n2 leader").affecting("db")]);
 
     cluster.machine(2).pause(Part::Orca).unwrap();
     wait_until("the frozen node to leave the tables", DETECTION_MAX, || {
         times_out(3, 2) && db_status(&cluster, 3) == Some(503)
     });
-    diagnosis.broken(&cluster, "frozen node", &[1], &[Cause::silent_node(2).affecting("db")]);
+    diagnosis.check_broken(&cluster, "frozen node", &[1], &[Cause::unreachable_node(2).affecting("db")]);
     cluster.machine(2).resume(Part::Orca).unwrap();
     wait_until("the database to return over the working link", WAIT_TIMEOUT, || db_status(&cluster, 3) == Some(200));
 
     cluster.bed().heal(2).unwrap();
     wait_until("the database to return for the leader", WAIT_TIMEOUT, || db_status(&cluster, 1) == Some(200));
-    diagnosis.healthy(&cluster, "after the cut link", &[1]);
+    diagnosis.check_healthy(&cluster, "after the cut link", &[1]);
     diagnosis.finish(&[]);
 }

@@ -8,7 +8,7 @@ use orca_test_bed::{Init, Part};
 use serde_json::Value;
 
 use crate::support::{
-    Cause, Cluster, Diagnosis, Ran, WAIT_TIMEOUT, container, request, requires_machines, wait_for, wait_until,
+    Cause, Cluster, CommandOutput, Diagnosis, WAIT_TIMEOUT, container, request, requires_machines, wait_for, wait_until,
 };
 
 /// Runs a program with the clock a month ahead. The dynamic loader expands `$LIB`.
@@ -32,11 +32,11 @@ fn change_address(cluster: &Cluster, machine: u8) -> Ipv4Addr {
     new
 }
 
-fn join_token(created: Ran) -> String {
+fn join_token(created: CommandOutput) -> String {
     created.succeeded().stdout.split_whitespace().skip_while(|word| *word != "--token").nth(1).unwrap().to_owned()
 }
 
-fn node(listing: &Ran, name: &str) -> Option<Value> {
+fn node(listing: &CommandOutput, name: &str) -> Option<Value> {
     if listing.code != 0 {
         return None;
     }
@@ -52,7 +52,7 @@ fn wait_for_data(proxy: Ipv4Addr) {
 }
 
 /// Whether n2 is alive, and has this ID and address.
-fn is_n2_alive_at(listing: &Ran, id: &Value, address: &str) -> bool {
+fn is_n2_alive_at(listing: &CommandOutput, id: &Value, address: &str) -> bool {
     node(listing, "n2").is_some_and(|n2| n2["id"] == *id && n2["condition"] == "alive" && n2["address"] == address)
 }
 
@@ -76,7 +76,7 @@ fn a_cluster_returns_after_a_month_with_new_addresses_and_a_removed_node_stays_o
     start_a_month_later(&cluster, 1, &["server", "--listen", &cluster.machine(1).control()]);
     start_a_month_later(&cluster, 2, &["server"]);
     start_a_month_later(&cluster, 3, &["server"]);
-    let has_returned = |listing: Ran| is_n2_alive_at(&listing, &id, &agent_address);
+    let has_returned = |listing: CommandOutput| is_n2_alive_at(&listing, &id, &agent_address);
     wait_until("n2 at its new address", WAIT_TIMEOUT, || {
         has_returned(cluster.run(1, &[&A_MONTH_LATER[..], &["orca", "nodes", "--json"]].concat()))
     });
@@ -114,7 +114,7 @@ fn two_servers_and_a_witness_survive_the_loss_of_the_leader() {
     requires_machines!();
     let cluster = Cluster::machines(3, Init::Idle);
     let first = cluster.machine(1);
-    first.found().unwrap();
+    first.bootstrap().unwrap();
     cluster.machine(2).join(&first, "--server").unwrap();
     cluster.machine(3).kill(Part::Engine).unwrap();
     let token = join_token(cluster.orca(1, &["token", "create", "--join", "--server"]));
@@ -135,12 +135,12 @@ fn two_servers_and_a_witness_survive_the_loss_of_the_leader() {
     });
     assert!(cluster.orca(leader, &["doctor"]).stdout.contains("node n3 docker  not needed on a witness"));
     let mut diagnosis = Diagnosis::default();
-    diagnosis.healthy(&cluster, "with a witness", &[1, 2, 3]);
+    diagnosis.check_healthy(&cluster, "with a witness", &[1, 2, 3]);
 
     let survivor = 3 - leader;
     cluster.machine(leader).kill(Part::Machine).unwrap();
     wait_until("the other server to lead", WAIT_TIMEOUT, || is_leader(&cluster, survivor, &format!("n{survivor}")));
-    diagnosis.broken(&cluster, "lost leader with a witness", &[survivor, 3], &[Cause::silent_node(leader)]);
+    diagnosis.check_broken(&cluster, "lost leader with a witness", &[survivor, 3], &[Cause::unreachable_node(leader)]);
 
     cluster.machine(3).kill(Part::Orca).unwrap();
     cluster.machine(3).start_orca(&["server"]).unwrap();

@@ -21,7 +21,8 @@ fn the_survivor_of_two_servers_serves_stale_reads() {
         let listing = cluster.orca(2, &["nodes", "--json"]);
         listing.code == 11 && listing.stdout.contains(r#""condition":"unknown""#)
     });
-    let status = cluster.orca(2, &["status", "--json"]).exited(11).says(&["stale", "n2", "log index"]).json();
+    let status =
+        cluster.orca(2, &["status", "--json"]).exited(11).assert_stderr_contains(&["stale", "n2", "log index"]).json();
     assert_eq!(status["stale"], true);
     assert_eq!(status["nodes"][0]["condition"], "unknown");
     assert_eq!(status["nodes"][1]["condition"], "alive");
@@ -38,20 +39,23 @@ fn the_survivor_of_two_servers_serves_stale_reads() {
     assert_eq!(events.last().unwrap()["exit_code"], 11);
 
     assert_eq!(cluster.orca(2, &["stop", "web", "--json"]).exited(11).stdout, "");
-    cluster.orca(2, &["doctor"]).exited(1).prints(&["✖ quorum"]);
-    cluster.orca(2, &["snapshot", "save", "/var/lib/orca/state"]).succeeded().says(&["log index"]);
-    diagnosis.broken(&cluster, "no quorum", &[2], &[Cause::no_quorum().affecting("web")]);
+    cluster.orca(2, &["doctor"]).exited(1).assert_stdout_contains(&["✖ quorum"]);
+    cluster.orca(2, &["snapshot", "save", "/var/lib/orca/state"]).succeeded().assert_stderr_contains(&["log index"]);
+    diagnosis.check_broken(&cluster, "no quorum", &[2], &[Cause::no_quorum().affecting("web")]);
 
     cluster.machine(2).kill(Part::Orca).unwrap();
     cluster.machine(2).restart().unwrap();
     wait_until("stale reads after a restart", WAIT_TIMEOUT, || {
         cluster.orca(2, &["status", "--json"]).stdout.contains(r#""stale":true"#)
     });
-    cluster.orca(2, &["history", "web"]).exited(11).prints(&["v1"]);
-    cluster.orca(2, &["snapshot", "save", "--force", "/var/lib/orca/state"]).succeeded().says(&["log index"]);
+    cluster.orca(2, &["history", "web"]).exited(11).assert_stdout_contains(&["v1"]);
+    cluster
+        .orca(2, &["snapshot", "save", "--force", "/var/lib/orca/state"])
+        .succeeded()
+        .assert_stderr_contains(&["log index"]);
 
     cluster.machine(1).restart().unwrap();
     recorder.finish();
-    diagnosis.healthy(&cluster, "quorum restored", &[1, 2]);
+    diagnosis.check_healthy(&cluster, "quorum restored", &[1, 2]);
     diagnosis.finish(&[]);
 }

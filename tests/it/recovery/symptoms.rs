@@ -74,7 +74,7 @@ fn every_symptom_is_reported_with_its_cause_and_clears_after_the_repair() {
     let caller = format!("project = \"other\"\n{}", pinned("client", 2, ""));
     deploy_file(&cluster, "/root/other/service.toml", &caller);
     let mut diagnosis = Diagnosis::default();
-    diagnosis.healthy(&cluster, "new cluster", &SERVERS);
+    diagnosis.check_healthy(&cluster, "new cluster", &SERVERS);
 
     let firewalls = [
         ("blocked mesh ports", "6881:6884", Cause::new("link-blocked", "n3 mesh 6881").affecting("db")),
@@ -83,18 +83,18 @@ fn every_symptom_is_reported_with_its_cause_and_clears_after_the_repair() {
     for (state, ports, cause) in firewalls {
         let rule = format!("INPUT -p udp --dport {ports} -j DROP");
         shell(&cluster, AGENT, &format!("iptables -I {rule}"));
-        diagnosis.broken(&cluster, state, &SERVERS, &[cause]);
+        diagnosis.check_broken(&cluster, state, &SERVERS, &[cause]);
         shell(&cluster, AGENT, &format!("iptables -D {rule}"));
-        diagnosis.healthy(&cluster, &format!("after {state}"), &SERVERS);
+        diagnosis.check_healthy(&cluster, &format!("after {state}"), &SERVERS);
     }
 
     test_independent_faults(&cluster, &mut diagnosis);
 
     // This is last, because `why` shows the restart for ten minutes.
     cluster.machine(AGENT).kill(Part::Machine).unwrap();
-    diagnosis.broken(&cluster, "power cut", &SERVERS, &[Cause::silent_node(AGENT).affecting("db")]);
+    diagnosis.check_broken(&cluster, "power cut", &SERVERS, &[Cause::unreachable_node(AGENT).affecting("db")]);
     cluster.machine(AGENT).restart().unwrap();
-    diagnosis.healthy(&cluster, "after the power cut", &SERVERS);
+    diagnosis.check_healthy(&cluster, "after the power cut", &SERVERS);
     diagnosis.finish(&KNOWN_MISSES);
 }
 
@@ -135,7 +135,7 @@ fn test_independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
         Cause::new("call-denied", "it/private denied"),
         Cause::new("requests-rejected", "429 rate_limit").affecting("popular"),
     ];
-    diagnosis.broken(cluster, "independent faults", &SERVERS, &causes);
+    diagnosis.check_broken(cluster, "independent faults", &SERVERS, &causes);
 
     hook.refuse(0);
     load.stop();
@@ -156,5 +156,5 @@ fn test_independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
         let mut checks = status["health"]["checks"].as_array().into_iter().flatten();
         checks.any(|check| check["name"] == "notifications" && check["outcome"] == "passed")
     });
-    diagnosis.healthy(cluster, "after independent faults", &SERVERS);
+    diagnosis.check_healthy(cluster, "after independent faults", &SERVERS);
 }

@@ -11,8 +11,8 @@ use orca_test_bed::Init;
 use tempfile::TempDir;
 
 use crate::support::{
-    Cluster, Diagnosis, Load, Ran, Rates, Running, WAIT_TIMEOUT, container, orca_binary, requires_machines, wait_for,
-    wait_until,
+    Cluster, CommandOutput, Diagnosis, Load, Rates, Running, WAIT_TIMEOUT, container, orca_binary, requires_machines,
+    wait_for, wait_until,
 };
 
 const MACHINES: [u8; 4] = [1, 2, 3, 4];
@@ -102,7 +102,7 @@ fn assert_installed(cluster: &Cluster, binary: &str) {
     }
 }
 
-fn nodes_with_step(output: &Ran, step: &str) -> Vec<String> {
+fn nodes_with_step(output: &CommandOutput, step: &str) -> Vec<String> {
     let lines = output.json_lines();
     lines.iter().filter(|line| line["step"] == step).map(|line| line["node"].as_str().unwrap().to_owned()).collect()
 }
@@ -153,7 +153,10 @@ fn an_update_and_its_rollback_fail_no_request() {
     let start = |release: &Release, snapshot: &str| start_update(&cluster, &publisher, &token, release, snapshot);
 
     // The nodes do not trust the publisher yet.
-    start(&crashing, "untrusted").end().exited(1).says(&["not signed by a key that this node trusts"]);
+    start(&crashing, "untrusted")
+        .wait()
+        .exited(1)
+        .assert_stderr_contains(&["not signed by a key that this node trusts"]);
     for machine in MACHINES {
         cluster.write(machine, "/etc/orca/release.pub", publisher.keys.pk.to_base64());
     }
@@ -164,7 +167,7 @@ fn an_update_and_its_rollback_fail_no_request() {
     // A good release, with a second command and a leader change during the update.
     let running = start(&good, "before");
     wait_until("the first node", WAIT_TIMEOUT * 4, || running.stdout().contains("staged"));
-    start(&good, "concurrent").end().says(&["another `orca update` is in progress"]);
+    start(&good, "concurrent").wait().assert_stderr_contains(&["another `orca update` is in progress"]);
     wait_until("the new binary on a server", WAIT_TIMEOUT * 5, || {
         [1, 2, 3].into_iter().any(|machine| runs_new_binary(&cluster, machine))
     });
@@ -172,14 +175,14 @@ fn an_update_and_its_rollback_fail_no_request() {
     shell(&cluster, first_leader, "systemctl reload orca");
     assert_ne!(leader(&cluster), first_leader);
 
-    let updated = running.end().succeeded();
+    let updated = running.wait().succeeded();
     let order = nodes_with_step(&updated, "healthy");
     assert_eq!((order.len(), &order[0]), (4, &cluster.machine(4).name()), "{updated}");
     assert!(publisher.path("before").is_file());
     assert_installed(&cluster, &good.binary);
 
     // A binary that exits immediately.
-    let failed = start(&crashing, "before-crashing").end();
+    let failed = start(&crashing, "before-crashing").wait();
     assert!(failed.code != 0 && failed.stderr.contains("the new binary failed to take over"), "{failed}");
     assert_installed(&cluster, &good.binary);
 
@@ -188,21 +191,21 @@ fn an_update_and_its_rollback_fail_no_request() {
         cluster.write(machine, "/etc/systemd/system/orca.service.d/reject.conf", REJECT_BAD);
         shell(&cluster, machine, "systemctl daemon-reload");
     }
-    let failed = start(&bad, "before-bad").end();
+    let failed = start(&bad, "before-bad").wait();
     assert!(failed.code != 0 && failed.stderr.contains("all nodes run their previous binary"), "{failed}");
     assert_eq!(nodes_with_step(&failed, "reverting"), [cluster.machine(4).name()], "{failed}");
     assert_installed(&cluster, &good.binary);
 
     for load in loads {
-        load.go_on(10);
+        load.wait_for_responses(10);
         let tally = load.stop();
         assert_eq!(tally.failed(), 0, "{tally}");
     }
 
     let completed = format!("update to Orca {VERSION} completed");
-    cluster.orca(1, &["events", "--json"]).succeeded().prints(&[&completed, "update of Orca failed"]);
+    cluster.orca(1, &["events", "--json"]).succeeded().assert_stdout_contains(&[&completed, "update of Orca failed"]);
     let mut diagnosis = Diagnosis::default();
-    diagnosis.healthy(&cluster, "after the rollback", &[1, 2, 3]);
+    diagnosis.check_healthy(&cluster, "after the rollback", &[1, 2, 3]);
     diagnosis.finish(&[]);
     shell(&cluster, 4, "test -d /var/lib/orca-update; orca uninstall; test ! -e /var/lib/orca-update");
 }

@@ -60,7 +60,7 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
     let survivor = leader(&cluster);
     let faulty = survivor % 3 + 1;
     let other = (survivor + 1) % 3 + 1;
-    cluster.orca(faulty, &["recover", "-y"]).exited(6).says(&["has a quorum"]);
+    cluster.orca(faulty, &["recover", "-y"]).exited(6).assert_stderr_contains(&["has a quorum"]);
     let recorder = Recorder::start(&cluster, &[1, 2, 3]);
     let mut diagnosis = Diagnosis::default();
 
@@ -95,7 +95,7 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
             cluster.orca_from_here(&EVENTS, "").stdout.matches("rejoins as a learner").count() > earlier_faults
         });
         wait_for_repair(&cluster, faulty, old_stores);
-        diagnosis.healthy(&cluster, &format!("after `{fault}`"), &[1, 2, 3]);
+        diagnosis.check_healthy(&cluster, &format!("after `{fault}`"), &[1, 2, 3]);
     }
 
     write_secret(&cluster, "SECOND");
@@ -107,23 +107,23 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
         stop(&cluster, machine);
     }
     wait_until("the prompt", WAIT_TIMEOUT, || cluster.orca(survivor, &["recover"]).stderr.contains("pass -y"));
-    diagnosis.broken(&cluster, "lost majority", &[survivor], &[Cause::no_quorum().affecting("web")]);
+    diagnosis.check_broken(&cluster, "lost majority", &[survivor], &[Cause::no_quorum().affecting("web")]);
 
     cluster
         .orca(survivor, &["recover", "-y", "--json"])
         .succeeded()
-        .prints(&[r#""type":"recovered""#, r#""dropped":["n"#]);
+        .assert_stdout_contains(&[r#""type":"recovered""#, r#""dropped":["n"#]);
     write_secret(&cluster, "THIRD");
-    cluster.orca_from_here(&EVENTS, "").succeeded().prints(&["recovered the cluster from the store"]);
+    cluster.orca_from_here(&EVENTS, "").succeeded().assert_stdout_contains(&["recovered the cluster from the store"]);
     let absent = Cause::new("node-unreachable", &format!("n{}|n{}", dropped[0], dropped[1]));
-    diagnosis.broken(&cluster, "recovered without two servers", &[survivor], &[absent]);
+    diagnosis.check_broken(&cluster, "recovered without two servers", &[survivor], &[absent]);
 
     for machine in dropped {
         start(&cluster, machine);
     }
     wait_for_repair(&cluster, dropped[0], 1);
     wait_for_repair(&cluster, dropped[1], 1);
-    diagnosis.healthy(&cluster, "after the recovery", &[1, 2, 3]);
+    diagnosis.check_healthy(&cluster, "after the recovery", &[1, 2, 3]);
 
     stop(&cluster, survivor);
     write_secret(&cluster, "FOURTH");

@@ -39,12 +39,12 @@ fn a_tenfold_load_adds_replicas_within_30_seconds_and_their_removal_drops_no_req
     let step = start_load(&cluster, 2, HIGH - LOW);
     let elapsed = wait_until("the replicas for the tenfold load", SCALE_UP_WITHIN, || web()["ready"] == NEEDED);
     eprintln!("{NEEDED} replicas were ready {elapsed:.1?} after the step");
-    cluster.orca(1, &["why", "it/web"]).succeeded().prints(&["requests/s per replica (target 14)"]);
-    cluster.orca(1, &["scale", "it/web", "2"]).says(&["[service.autoscale]"]);
+    cluster.orca(1, &["why", "it/web"]).succeeded().assert_stdout_contains(&["requests/s per replica (target 14)"]);
+    cluster.orca(1, &["scale", "it/web", "2"]).assert_stderr_contains(&["[service.autoscale]"]);
 
     cluster.deploy(1, &services("2")).succeeded();
     // The load continues for longer than the scale-down window.
-    step.go_on(30 * (HIGH - LOW) as usize);
+    step.wait_for_responses(30 * (HIGH - LOW) as usize);
     assert_eq!(web()["wanted"], NEEDED);
 
     let step = step.stop();

@@ -20,12 +20,12 @@ fn the_only_gpu_reaches_its_container_through_cdi_and_passes_to_the_successor() 
     let device = format!("/file?{DEVICE}");
     cluster.deploy(1, &services("1")).succeeded();
     assert_eq!((response_status(&cluster, "model", &device), response_status(&cluster, "web", &device)), (200, 404));
-    cluster.orca(1, &["nodes"]).succeeded().prints(&["NVIDIA L4 (23034Mi)", "assigned to r"]);
+    cluster.orca(1, &["nodes"]).succeeded().assert_stdout_contains(&["NVIDIA L4 (23034Mi)", "assigned to r"]);
 
     let load = Load::start(cluster.target(1, "model"), Rates { keep_alive: 10, close: 5, ..Rates::plain() });
-    load.go_on(20);
+    load.wait_for_responses(20);
     cluster.deploy(1, &services("2")).succeeded();
-    load.go_on(20);
+    load.wait_for_responses(20);
     let tally = load.stop();
     assert_eq!(tally.failed(), 0, "{tally}");
     assert_eq!(response_status(&cluster, "model", &device), 200);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use orca_test_bed::Init;
 
 use crate::acceptance::clients::http;
-use crate::support::{Cluster, Ran, WAIT_TIMEOUT, requires_machines, signature, wait_until};
+use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, requires_machines, signature, wait_until};
 use crate::webhooks::{Origin, payload};
 
 /// Replaces a second Docker client that the host may have, which may lack buildx.
@@ -101,7 +101,7 @@ fn check_options(machines: &Cluster, builds: &BuildLog) {
 
     let ignored = get(machines, "web", "/debug.log");
     assert!(ignored.as_ref().is_err_and(|error| error.to_string().contains(" 404 ")), "{ignored:?}");
-    machines.orca(1, &["job", "run", "it/report"]).succeeded().prints(&["42 orders"]);
+    machines.orca(1, &["job", "run", "it/report"]).succeeded().assert_stdout_contains(&["42 orders"]);
     assert_eq!(builds.count(), 2, "{}", builds.text());
 
     deploy(machines, "options", &[("debug.log", "changed")]).succeeded();
@@ -124,7 +124,7 @@ fn check_time_limit(machines: &Cluster) {
     let dockerfile = "FROM orca-test/busybox:1\nRUN sleep 987\n";
     let failed = deploy(machines, "slow", &[("service.toml", job), ("Dockerfile", dockerfile)]);
     assert!(failed.code != 0 && failed.stderr.contains("timeout_secs"), "{failed}");
-    assert!((Duration::from_secs(3)..WAIT_TIMEOUT).contains(&failed.took), "{failed}");
+    assert!((Duration::from_secs(3)..WAIT_TIMEOUT).contains(&failed.elapsed), "{failed}");
     wait_until("the end of the build's process", WAIT_TIMEOUT, || {
         !machines.shell(1, "cat /proc/[0-9]*/cmdline 2>/dev/null || true").contains("sleep\x00987")
     });
@@ -177,10 +177,10 @@ fn check_push(machines: &Cluster) {
         }
         get(machines, "pushed", "/").is_ok_and(|body| body == "second")
     });
-    machines.orca(1, &["history", "it/pushed"]).succeeded().prints(&[&after[..7]]);
+    machines.orca(1, &["history", "it/pushed"]).succeeded().assert_stdout_contains(&[&after[..7]]);
 }
 
-fn post_to_api(machines: &Cluster, path: &str, headers: &[&str], body: &str) -> Ran {
+fn post_to_api(machines: &Cluster, path: &str, headers: &[&str], body: &str) -> CommandOutput {
     let url = format!("http://127.0.0.1:6880{path}");
     let mut curl = vec!["curl", "--silent", "--fail-with-body", "--data-raw", body, &url];
     curl.extend(headers.iter().flat_map(|header| ["--header", header]));
@@ -189,7 +189,7 @@ fn post_to_api(machines: &Cluster, path: &str, headers: &[&str], body: &str) -> 
 
 /// Writes these files to a directory, and deploys it.
 #[track_caller]
-fn deploy(machines: &Cluster, directory: &str, files: &[(&str, &str)]) -> Ran {
+fn deploy(machines: &Cluster, directory: &str, files: &[(&str, &str)]) -> CommandOutput {
     let path = machines.shared().join(directory);
     fs::create_dir_all(&path).unwrap();
     files.iter().for_each(|(name, content)| fs::write(path.join(name), content).unwrap());

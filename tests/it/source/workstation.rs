@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, Ran, Running, WAIT_TIMEOUT, orca_binary, wait_until};
+use crate::support::{Cluster, CommandOutput, Running, WAIT_TIMEOUT, orca_binary, wait_until};
 
 /// Runs in the directory that all machines share. `$1` has the files of the server's package.
 const CREATE_KEYS: &str = r#"
@@ -74,7 +74,7 @@ impl Workstation {
         assert!(package.exists(), "{} is missing; `cargo xtask test` creates it", package.display());
         let mut create = Command::new("sh");
         create.args(["-ec", CREATE_KEYS, "sh"]).arg(package).current_dir(machines.shared());
-        Running::start(create, b"").end().succeeded();
+        Running::start(create, b"").wait().succeeded();
 
         let mut config = format!(
             "IdentityFile \"{0}/user_key\"\nUserKnownHostsFile \"{0}/known_hosts\"\nIdentityAgent none\nUser root\n",
@@ -104,7 +104,7 @@ impl Workstation {
     }
 
     #[track_caller]
-    pub fn orca(&self, line: &str) -> Ran {
+    pub fn orca(&self, line: &str) -> CommandOutput {
         let mut command = Command::new(orca_binary());
         command.args(line.split(' '));
         self.run(command, "")
@@ -112,11 +112,11 @@ impl Workstation {
 
     /// Runs a command, and prints its output for the case that the test fails.
     #[track_caller]
-    pub fn run(&self, mut command: Command, input: &str) -> Ran {
+    pub fn run(&self, mut command: Command, input: &str) -> CommandOutput {
         command.current_dir(self.project()).env_clear();
         command.env("HOME", &self.home).env("PATH", format!("{}:/usr/bin:/bin", self.home.display()));
         command.env("DOCKER_HOST", format!("unix://{}/docker.sock", self.home.display()));
-        let output = Running::start(command, input.as_bytes()).end();
+        let output = Running::start(command, input.as_bytes()).wait();
         eprintln!("{output}");
         output
     }

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use super::docker::docker;
 use super::load::Target;
 use super::node::{MIN_HEALTHY_VARIABLE, orca_binary};
-use super::process::{Ran, Running};
+use super::process::{CommandOutput, Running};
 use super::wait::{WAIT_TIMEOUT, wait_for, wait_until};
 
 const IMAGES: [&str; 2] = ["orca-test/app:1", "orca-test/app:2"];
@@ -49,7 +49,11 @@ impl Cluster {
         // From here on, a failure also removes the machines.
         let cluster = Cluster { bed, directory };
         let plan = Plan { images: Some(images), ..plan };
-        let result = if forms_cluster { cluster.bed.form(&plan) } else { cluster.bed.equip(&plan).map(drop) };
+        let result = if forms_cluster {
+            cluster.bed.create_cluster(&plan)
+        } else {
+            cluster.bed.create_machines(&plan).map(drop)
+        };
         result.unwrap_or_else(|error| panic!("{error:#}"));
 
         cluster
@@ -114,7 +118,7 @@ impl Cluster {
     pub fn write(&self, machine: u8, path: &str, content: impl AsRef<[u8]>) {
         let mut command = self.machine(machine).command("sh").unwrap();
         command.args(["-c", r#"umask 022 && mkdir -p "$(dirname "$0")" && cat >"$0""#, path]);
-        Running::start(command, content.as_ref()).end().succeeded();
+        Running::start(command, content.as_ref()).wait().succeeded();
     }
 
     pub fn bed(&self) -> &Bed {
@@ -127,10 +131,10 @@ impl Cluster {
 
     /// Runs a command on a machine to completion.
     #[track_caller]
-    pub fn run(&self, machine: u8, words: &[&str]) -> Ran {
+    pub fn run(&self, machine: u8, words: &[&str]) -> CommandOutput {
         let mut command = self.machine(machine).command(words[0]).unwrap();
         command.args(&words[1..]);
-        Running::start(command, b"").end()
+        Running::start(command, b"").wait()
     }
 
     /// Runs a script on a machine, and returns its output. Every command must succeed.
@@ -141,26 +145,26 @@ impl Cluster {
 
     /// Runs `orca …` on a machine whose root has access.
     #[track_caller]
-    pub fn orca(&self, machine: u8, arguments: &[&str]) -> Ran {
+    pub fn orca(&self, machine: u8, arguments: &[&str]) -> CommandOutput {
         self.run(machine, &[&["orca"], arguments].concat())
     }
 
     /// Runs `orca …` on this machine, with a context that knows all servers.
     #[track_caller]
-    pub fn orca_from_here(&self, arguments: &[&str], input: &str) -> Ran {
+    pub fn orca_from_here(&self, arguments: &[&str], input: &str) -> CommandOutput {
         let contexts = self.directory().join("contexts.toml");
         if !contexts.exists() {
             let token = self.orca(1, &["--quiet", "token", "create", "test", "--role", "admin"]).succeeded().stdout;
             let mut add = local_command(&contexts);
             add.args(["context", "add", "bed", "--address", &self.machine(1).control()]);
-            Running::start(add, token.trim().as_bytes()).end().succeeded();
+            Running::start(add, token.trim().as_bytes()).wait().succeeded();
             // The first command learns the other servers.
             self.orca_from_here(&["nodes"], "").succeeded();
         }
 
         let mut command = local_command(&contexts);
         command.args(arguments);
-        Running::start(command, input.as_bytes()).end()
+        Running::start(command, input.as_bytes()).wait()
     }
 
     #[track_caller]
@@ -176,18 +180,18 @@ impl Cluster {
 
     /// Deploys these services from a machine, as project `it`, and waits until they have settled.
     #[track_caller]
-    pub fn deploy(&self, machine: u8, toml: &str) -> Ran {
+    pub fn deploy(&self, machine: u8, toml: &str) -> CommandOutput {
         self.deploy_with(machine, toml, &[])
     }
 
     /// Like `deploy`, but replaces a rollout in progress and does not wait.
     #[track_caller]
-    pub fn deploy_detached(&self, machine: u8, toml: &str) -> Ran {
+    pub fn deploy_detached(&self, machine: u8, toml: &str) -> CommandOutput {
         self.deploy_with(machine, toml, &["--replace", "--detach"])
     }
 
     #[track_caller]
-    fn deploy_with(&self, machine: u8, toml: &str, options: &[&str]) -> Ran {
+    fn deploy_with(&self, machine: u8, toml: &str, options: &[&str]) -> CommandOutput {
         // The machines' disks are inside the host's file system.
         let file = self.machine(machine).directory().join("orca/service.toml");
         fs::write(file, format!("project = \"it\"\n{toml}")).unwrap();

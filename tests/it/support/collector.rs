@@ -11,7 +11,7 @@ use serde_json::Value;
 
 /// One record, from either protocol.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Logged {
+pub struct LogRecord {
     /// Nanoseconds since 1970.
     pub at: u64,
     pub text: String,
@@ -69,7 +69,7 @@ impl Collector {
     }
 
     /// All records, in the order of their arrival.
-    pub fn records(&self) -> Vec<Logged> {
+    pub fn records(&self) -> Vec<LogRecord> {
         let requests = self.shared.requests.lock().unwrap();
         requests
             .iter()
@@ -125,14 +125,14 @@ impl Shared {
 }
 
 /// Uses the JSON field names of `opentelemetry/proto/logs/v1/logs.proto`.
-fn parse_otlp(body: &Value) -> Vec<Logged> {
+fn parse_otlp(body: &Value) -> Vec<LogRecord> {
     let mut records = Vec::new();
     for resource_logs in array_field(body, "resourceLogs") {
         for scope_logs in array_field(&resource_logs, "scopeLogs") {
             for record in array_field(&scope_logs, "logRecords") {
                 let labels = attributes(&resource_logs["resource"]).into_iter().chain(attributes(&record)).collect();
                 let at = record["timeUnixNano"].as_str().expect("64 bits are a string").parse().unwrap();
-                records.push(Logged { at, text: string_value(&record["body"]), labels });
+                records.push(LogRecord { at, text: string_value(&record["body"]), labels });
             }
         }
     }
@@ -155,7 +155,7 @@ fn array_field(value: &Value, key: &str) -> Vec<Value> {
     value[key].as_array().cloned().unwrap_or_default()
 }
 
-fn parse_loki(body: &Value) -> Vec<Logged> {
+fn parse_loki(body: &Value) -> Vec<LogRecord> {
     let mut records = Vec::new();
     for stream in body["streams"].as_array().into_iter().flatten() {
         let labels = stream["stream"].as_object().unwrap().iter();
@@ -163,7 +163,7 @@ fn parse_loki(body: &Value) -> Vec<Logged> {
             labels.map(|(name, value)| (name.clone(), value.as_str().unwrap().to_owned())).collect();
         for value in stream["values"].as_array().unwrap() {
             let [at, text] = [0, 1].map(|index| value[index].as_str().expect("a text").to_owned());
-            records.push(Logged { at: at.parse().unwrap(), text, labels: labels.clone() });
+            records.push(LogRecord { at: at.parse().unwrap(), text, labels: labels.clone() });
         }
     }
 

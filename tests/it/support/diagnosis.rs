@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::cluster::Cluster;
-use super::process::Ran;
+use super::process::CommandOutput;
 use super::wait::wait_for;
 
 /// The slowest check, name resolution, runs every 30 seconds.
@@ -39,16 +39,16 @@ pub struct Diagnosis {
 
 /// The output of the four commands on one server.
 struct Report {
-    status: Ran,
-    why: Ran,
-    ask: Ran,
-    doctor: Ran,
+    status: CommandOutput,
+    why: CommandOutput,
+    ask: CommandOutput,
+    doctor: CommandOutput,
 }
 
 /// The conclusion of one command.
 struct Verdict<'a> {
     command: &'static str,
-    output: &'a Ran,
+    output: &'a CommandOutput,
     causes: Vec<String>,
     is_healthy: bool,
 }
@@ -73,7 +73,7 @@ impl Cause {
         Cause { code, terms: terms.to_owned(), service: None }
     }
 
-    pub fn silent_node(machine: u8) -> Cause {
+    pub fn unreachable_node(machine: u8) -> Cause {
         Cause::new("node-unreachable", &format!("n{machine} unreachable|silent|replicate"))
     }
 
@@ -92,7 +92,7 @@ impl Cause {
 
 impl Diagnosis {
     /// Checks a broken state. Each command must report one of the causes first, and `status` and `doctor` all of them.
-    pub fn broken(&mut self, cluster: &Cluster, state: &str, servers: &[u8], causes: &[Cause]) {
+    pub fn check_broken(&mut self, cluster: &Cluster, state: &str, servers: &[u8], causes: &[Cause]) {
         let mut is_detected = false;
         self.poll(state, DETECTION_MAX, || {
             let mut definite = Vec::new();
@@ -122,7 +122,7 @@ impl Diagnosis {
     }
 
     /// Checks that every command returns to a healthy verdict.
-    pub fn healthy(&mut self, cluster: &Cluster, state: &str, servers: &[u8]) {
+    pub fn check_healthy(&mut self, cluster: &Cluster, state: &str, servers: &[u8]) {
         self.poll(state, CLEARING_MAX, || {
             let reports: Vec<Report> = servers.iter().map(|server| Report::collect(cluster, *server)).collect();
             let definite = reports.iter().flat_map(Report::false_crash_reports).collect();
@@ -284,13 +284,13 @@ fn affects(finding: &Value, service: &str) -> bool {
     finding["services"].as_array().into_iter().flatten().any(|name| name.as_str() == Some(service))
 }
 
-fn run_json(cluster: &Cluster, server: u8, arguments: &[&str]) -> Ran {
+fn run_json(cluster: &Cluster, server: u8, arguments: &[&str]) -> CommandOutput {
     let output = cluster.orca(server, &[arguments, &["--json"]].concat());
-    Ran { command: format!("orca {} on n{server}", arguments.join(" ")), ..output }
+    CommandOutput { command: format!("orca {} on n{server}", arguments.join(" ")), ..output }
 }
 
 impl<'a> Verdict<'a> {
-    fn new(command: &'static str, output: &'a Ran, causes: Vec<String>, has_passed: bool) -> Verdict<'a> {
+    fn new(command: &'static str, output: &'a CommandOutput, causes: Vec<String>, has_passed: bool) -> Verdict<'a> {
         let is_healthy = output.code == 0 && has_passed && causes.is_empty();
         Verdict { command, output, causes, is_healthy }
     }
@@ -315,11 +315,11 @@ fn has_terms(description: &str, terms: &str) -> bool {
 }
 
 /// The JSON objects that a command printed. A command that failed prints none.
-fn objects(output: &Ran) -> Vec<Value> {
+fn objects(output: &CommandOutput) -> Vec<Value> {
     output.stdout.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
 }
 
-fn items(output: &Ran, pointer: &str) -> Vec<Value> {
+fn items(output: &CommandOutput, pointer: &str) -> Vec<Value> {
     objects(output).first().and_then(|object| object.pointer(pointer)?.as_array().cloned()).unwrap_or_default()
 }
 

@@ -9,25 +9,25 @@ use super::cluster::Cluster;
 use super::wait::WAIT_TIMEOUT;
 
 #[derive(Debug)]
-pub struct Dialog {
+pub struct ExecSession {
     child: Child,
     lines: Receiver<String>,
 }
 
-impl Dialog {
-    pub fn start(cluster: &Cluster, machine: u8, container: &str, words: &[&str]) -> Dialog {
+impl ExecSession {
+    pub fn start(cluster: &Cluster, machine: u8, container: &str, words: &[&str]) -> ExecSession {
         let mut command = cluster.machine(machine).command("docker").unwrap();
         command.args(["exec", "-i", container]).args(words);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
         let (sender, lines) = mpsc::channel();
         thread::spawn(move || output.lines().map_while(Result::ok).all(|line| sender.send(line).is_ok()));
-        Dialog { child, lines }
+        ExecSession { child, lines }
     }
 
     /// Keeps one HTTP connection open. The first line is its peer address; each input line is a path to request.
-    pub fn connect(cluster: &Cluster, machine: u8, container: &str, to: &str) -> Dialog {
-        Dialog::start(cluster, machine, container, &["/orca-test-app", "talk", to])
+    pub fn connect(cluster: &Cluster, machine: u8, container: &str, to: &str) -> ExecSession {
+        ExecSession::start(cluster, machine, container, &["/orca-test-app", "talk", to])
     }
 
     pub fn send(&mut self, line: &str) {
@@ -41,13 +41,13 @@ impl Dialog {
     }
 
     /// Sends a line and returns the response.
-    pub fn ask(&mut self, line: &str) -> String {
+    pub fn request(&mut self, line: &str) -> String {
         self.send(line);
         self.receive()
     }
 }
 
-impl Drop for Dialog {
+impl Drop for ExecSession {
     /// The process exits when its input closes, also inside the container. After a failure it may be blocked instead.
     fn drop(&mut self) {
         drop(self.child.stdin.take());

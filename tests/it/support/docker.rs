@@ -10,7 +10,7 @@ use super::process::Running;
 pub fn docker(arguments: &[&str]) -> String {
     let mut command = Command::new("docker");
     command.args(arguments);
-    Running::start(command, b"").end().succeeded().stdout.trim_end().to_owned()
+    Running::start(command, b"").wait().succeeded().stdout.trim_end().to_owned()
 }
 
 /// The full ids of a service's containers that run, sorted.

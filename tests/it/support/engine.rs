@@ -123,7 +123,7 @@ impl Engine {
     pub fn docker(&self, arguments: &[&str]) -> String {
         let mut command = self.command();
         command.args(arguments);
-        Running::start(command, b"").end().succeeded().stdout.trim_end().to_owned()
+        Running::start(command, b"").wait().succeeded().stdout.trim_end().to_owned()
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -56,9 +56,9 @@ pub struct Rates {
     /// WebSockets open at any time.
     pub web_sockets: u32,
     /// How long each WebSocket stays open before its client closes it.
-    pub web_socket_life: Duration,
+    pub web_socket_lifetime: Duration,
     /// The interval between messages on one WebSocket.
-    pub message_every: Duration,
+    pub message_interval: Duration,
 }
 
 impl Default for Rates {
@@ -68,8 +68,8 @@ impl Default for Rates {
             keep_alive: 150,
             close: 100,
             web_sockets: 10,
-            web_socket_life: Duration::from_secs(2),
-            message_every: Duration::from_millis(50),
+            web_socket_lifetime: Duration::from_secs(2),
+            message_interval: Duration::from_millis(50),
         }
     }
 }
@@ -83,7 +83,7 @@ impl Rates {
     /// For a machine of a cluster. At the default rates a debug build needs a third of a core there, which is more than
     /// its share on a busy host. The load is open-loop, so its queue would then grow until requests time out.
     pub fn across_nodes() -> Rates {
-        Rates { keep_alive: 30, close: 20, message_every: Duration::from_millis(250), ..Rates::default() }
+        Rates { keep_alive: 30, close: 20, message_interval: Duration::from_millis(250), ..Rates::default() }
     }
 }
 
@@ -97,7 +97,7 @@ pub enum Kind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
     /// A complete response. For a WebSocket: every message was echoed, and the client initiated the close.
-    Answered { status: u16 },
+    Responded { status: u16 },
     /// No connection: the request was not sent.
     Refused { reason: String },
     /// The connection broke or was closed by the server before the response was complete.
@@ -118,7 +118,7 @@ pub struct Record {
     pub kind: Kind,
     /// When its connection was opened. A keep-alive connection has carried earlier requests.
     pub connected: Instant,
-    pub begun: Instant,
+    pub started: Instant,
     pub ended: Instant,
     pub outcome: Outcome,
     /// The first line of the body of a 200 response.
@@ -165,20 +165,20 @@ impl Load {
     }
 
     /// The requests that have finished so far.
-    pub fn so_far(&self) -> Tally {
+    pub fn snapshot(&self) -> Tally {
         self.tally.lock().unwrap().clone()
     }
 
     /// The number of responses so far.
-    pub fn answered(&self) -> usize {
-        self.tally.lock().unwrap().answered()
+    pub fn success_count(&self) -> usize {
+        self.tally.lock().unwrap().success_count()
     }
 
     /// Waits for this many more responses.
     #[track_caller]
-    pub fn go_on(&self, count: usize) {
-        let desired = self.answered() + count;
-        wait_until(&format!("{count} more answers"), WAIT_TIMEOUT, || self.answered() >= desired);
+    pub fn wait_for_responses(&self, count: usize) {
+        let desired = self.success_count() + count;
+        wait_until(&format!("{count} more answers"), WAIT_TIMEOUT, || self.success_count() >= desired);
     }
 
     /// Stops sending, waits for the requests in flight and returns the complete tally.
@@ -233,19 +233,19 @@ impl Clients {
     }
 
     async fn send_and_record(&self, kind: Kind) {
-        let begun = Instant::now();
+        let started = Instant::now();
         let reused = if kind == Kind::KeepAlive { self.take_idle_connection() } else { None };
-        let connected = reused.as_ref().map_or(begun, |(connected, _)| *connected);
+        let connected = reused.as_ref().map_or(started, |(connected, _)| *connected);
         let (outcome, body) = match timeout(RESPONSE_TIMEOUT, self.request(kind, reused)).await {
             Ok(Ok(response)) => {
                 let text = String::from_utf8_lossy(&response.body);
                 let line = (response.status == 200).then(|| text.lines().next().unwrap_or_default().to_owned());
-                (Outcome::Answered { status: response.status }, line)
+                (Outcome::Responded { status: response.status }, line)
             }
             Ok(Err(outcome)) => (outcome, None),
             Err(_) => (Outcome::TimedOut, None),
         };
-        self.record(Record { kind, connected, begun, ended: Instant::now(), outcome, body });
+        self.record(Record { kind, connected, started, ended: Instant::now(), outcome, body });
     }
 
     fn record(&self, record: Record) {
@@ -295,21 +295,21 @@ impl Clients {
     /// Opens WebSockets one after another until the load stops.
     async fn run_web_socket_client(self, client: u32) {
         // Stagger the clients, so that some WebSockets open and some close at any time.
-        let share = self.rates.web_socket_life * client / self.rates.web_sockets;
-        let mut lifetime = self.rates.web_socket_life - share / 2;
+        let share = self.rates.web_socket_lifetime * client / self.rates.web_sockets;
+        let mut lifetime = self.rates.web_socket_lifetime - share / 2;
         while !*self.stopped.borrow() {
-            let begun = Instant::now();
+            let started = Instant::now();
             let outcome = self.run_web_socket(lifetime).await;
             let refused = matches!(outcome, Outcome::Refused { .. });
             let kind = Kind::WebSocket;
-            self.record(Record { kind, connected: begun, begun, ended: Instant::now(), outcome, body: None });
+            self.record(Record { kind, connected: started, started, ended: Instant::now(), outcome, body: None });
 
             if refused {
                 // Like a browser, the client does not reconnect in a tight loop.
                 sleep(Duration::from_millis(50)).await;
             }
 
-            lifetime = self.rates.web_socket_life;
+            lifetime = self.rates.web_socket_lifetime;
         }
     }
 
@@ -330,11 +330,11 @@ impl Clients {
             Err(_) => return Outcome::TimedOut,
             Ok(Err(error)) => return Outcome::Cut { opened: false, reason: error.to_string() },
             Ok(Ok(Response { status: 101, .. })) => {}
-            Ok(Ok(Response { status, .. })) => return Outcome::Answered { status },
+            Ok(Ok(Response { status, .. })) => return Outcome::Responded { status },
         }
 
         match timeout(lifetime + RESPONSE_TIMEOUT, self.exchange_messages(&mut connection, lifetime)).await {
-            Ok(Ok(Closed::ByClient)) => Outcome::Answered { status: 101 },
+            Ok(Ok(Closed::ByClient)) => Outcome::Responded { status: 101 },
             Ok(Ok(Closed::ForReconnect)) => Outcome::Moved,
             Ok(Err(error)) => Outcome::Cut { opened: true, reason: error.to_string() },
             Err(_) => Outcome::TimedOut,
@@ -345,7 +345,7 @@ impl Clients {
     async fn exchange_messages(&self, connection: &mut Connection, lifetime: Duration) -> io::Result<Closed> {
         let until = Instant::now() + lifetime;
         let mut stopped = self.stopped.clone();
-        let mut ticks = interval(self.rates.message_every);
+        let mut ticks = interval(self.rates.message_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while Instant::now() < until && !*stopped.borrow_and_update() {
             let number = self.number.fetch_add(1, Ordering::Relaxed);
@@ -511,8 +511,8 @@ impl Tally {
     }
 
     /// Requests with a status from 101 to 399, including WebSockets that moved.
-    pub fn answered(&self) -> usize {
-        self.records.iter().filter(|record| record.is_good()).count()
+    pub fn success_count(&self) -> usize {
+        self.records.iter().filter(|record| record.is_success()).count()
     }
 
     /// The number of requests that did not succeed.
@@ -521,7 +521,7 @@ impl Tally {
     }
 
     pub fn failures(&self) -> impl Iterator<Item = &Record> {
-        self.records.iter().filter(|record| !record.is_good())
+        self.records.iter().filter(|record| !record.is_success())
     }
 
     pub fn of(&self, kind: Kind) -> impl Iterator<Item = &Record> {
@@ -544,7 +544,7 @@ impl Tally {
 
     /// WebSockets that did not close cleanly.
     pub fn cut_web_sockets(&self) -> usize {
-        self.of(Kind::WebSocket).filter(|record| !record.is_good()).count()
+        self.of(Kind::WebSocket).filter(|record| !record.is_success()).count()
     }
 
     /// The number of responses with a status of this class, from 1 to 5.
@@ -555,8 +555,8 @@ impl Tally {
     /// Successful plain requests per second, from the start of the first to the last.
     pub fn rate(&self) -> f64 {
         let plain = || self.records.iter().filter(|record| record.kind != Kind::WebSocket);
-        let first = plain().map(|record| record.begun).min();
-        let last = plain().map(|record| record.begun).max();
+        let first = plain().map(|record| record.started).min();
+        let last = plain().map(|record| record.started).max();
         match (first, last) {
             (Some(first), Some(last)) if last > first => plain().count() as f64 / (last - first).as_secs_f64(),
             _ => 0.0,
@@ -566,7 +566,7 @@ impl Tally {
 
 fn has_status_class(outcome: &Outcome, class: u16) -> bool {
     match *outcome {
-        Outcome::Answered { status } => status / 100 == class,
+        Outcome::Responded { status } => status / 100 == class,
         Outcome::Cut { opened, .. } => opened && class == 1,
         Outcome::Moved => class == 1,
         Outcome::Refused { .. } | Outcome::TimedOut => false,
@@ -574,8 +574,8 @@ fn has_status_class(outcome: &Outcome, class: u16) -> bool {
 }
 
 impl Record {
-    pub fn is_good(&self) -> bool {
-        matches!(self.outcome, Outcome::Answered { status: 101..400 } | Outcome::Moved)
+    pub fn is_success(&self) -> bool {
+        matches!(self.outcome, Outcome::Responded { status: 101..400 } | Outcome::Moved)
     }
 
     pub fn is_refused(&self) -> bool {
@@ -593,7 +593,7 @@ impl fmt::Display for Tally {
         write!(f, "{} sent, {:.0}/s, {} failed, {} echoes; ", self.sent(), self.rate(), self.failed(), self.echoes)?;
         // A median of seconds means overload.
         let plain = self.records.iter().filter(|record| record.kind != Kind::WebSocket);
-        let mut latencies: Vec<Duration> = plain.map(|record| record.ended - record.begun).collect();
+        let mut latencies: Vec<Duration> = plain.map(|record| record.ended - record.started).collect();
         latencies.sort_unstable();
 
         if let Some(slowest) = latencies.last() {
@@ -604,10 +604,10 @@ impl fmt::Display for Tally {
             write!(f, "{count} x {kind:?} {outcome:?}; ")?;
         }
 
-        let begun = self.records.iter().map(|record| record.begun).min();
+        let started = self.records.iter().map(|record| record.started).min();
         for record in self.failures().take(FAILURES_SHOWN_MAX) {
-            let at = begun.map(|begun| record.begun - begun).unwrap_or_default();
-            write!(f, "\n  {at:.3?} + {:.3?}: {:?} {:?}", record.ended - record.begun, record.kind, record.outcome)?;
+            let at = started.map(|started| record.started - started).unwrap_or_default();
+            write!(f, "\n  {at:.3?} + {:.3?}: {:?} {:?}", record.ended - record.started, record.kind, record.outcome)?;
         }
 
         Ok(())

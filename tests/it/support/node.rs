@@ -14,7 +14,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::load::Target;
-use super::process::{Ran, Running};
+use super::process::{CommandOutput, Running};
 use super::wait::{wait_for, wait_until};
 
 /// The time for a server to report that it is healthy, or why it is not.
@@ -273,8 +273,8 @@ impl Node {
 
     /// Runs a second server with this node's settings, and expects it to exit.
     #[track_caller]
-    pub fn server_fails(&self) -> Ran {
-        Running::start(self.server_command(), b"").end()
+    pub fn server_fails(&self) -> CommandOutput {
+        Running::start(self.server_command(), b"").wait()
     }
 
     pub fn is_healthy(&self) -> bool {
@@ -313,7 +313,7 @@ impl Node {
     /// Starts a successor and waits until it serves. Returns the predecessor, which exits when its requests have
     /// finished.
     #[track_caller]
-    pub fn succeed(&mut self) -> Child {
+    pub fn start_successor(&mut self) -> Child {
         let predecessor = self.process.take().expect("the server runs");
         let before = self.takeover_count();
         self.start_server(&["--take-over"]);
@@ -350,13 +350,13 @@ impl Node {
 
     /// Runs `orca …` to completion.
     #[track_caller]
-    pub fn orca(&self, arguments: &[&str]) -> Ran {
-        self.start_orca(arguments).end()
+    pub fn orca(&self, arguments: &[&str]) -> CommandOutput {
+        self.start_orca(arguments).wait()
     }
 
     #[track_caller]
-    pub fn orca_with_input(&self, arguments: &[&str], input: &str) -> Ran {
-        self.start_orca_with_input(arguments, input).end()
+    pub fn orca_with_input(&self, arguments: &[&str], input: &str) -> CommandOutput {
+        self.start_orca_with_input(arguments, input).wait()
     }
 
     /// Starts `orca …`.
@@ -400,13 +400,13 @@ impl Node {
 
     /// Deploys these services and waits until they have settled.
     #[track_caller]
-    pub fn deploy(&self, toml: &str) -> Ran {
+    pub fn deploy(&self, toml: &str) -> CommandOutput {
         self.deploy_with(toml, &[])
     }
 
     #[track_caller]
-    pub fn deploy_with(&self, toml: &str, arguments: &[&str]) -> Ran {
-        self.start_deploy(toml, arguments).end()
+    pub fn deploy_with(&self, toml: &str, arguments: &[&str]) -> CommandOutput {
+        self.start_deploy(toml, arguments).wait()
     }
 
     pub fn start_deploy(&self, toml: &str, arguments: &[&str]) -> Running {
@@ -448,7 +448,7 @@ impl Node {
     }
 
     /// GET through the proxy.
-    pub fn get(&self, service: &str, path: &str) -> io::Result<Answer> {
+    pub fn get(&self, service: &str, path: &str) -> io::Result<HttpResponse> {
         request(self.proxy(), "GET", path, &[("host", &format!("{service}.test"))], b"")
     }
 
@@ -462,12 +462,12 @@ impl Node {
 
     /// The HTTP API, with the administrator's token.
     #[track_caller]
-    pub fn api(&self, method: &str, path: &str, body: &str) -> Answer {
+    pub fn api(&self, method: &str, path: &str, body: &str) -> HttpResponse {
         self.api_as(self.token(), method, path, body)
     }
 
     #[track_caller]
-    pub fn api_as(&self, token: &str, method: &str, path: &str, body: &str) -> Answer {
+    pub fn api_as(&self, token: &str, method: &str, path: &str, body: &str) -> HttpResponse {
         let bearer = format!("Bearer {token}");
         let kind = if body.trim_start().starts_with('{') { "application/json" } else { "application/toml" };
         let fields = [("authorization", bearer.as_str()), ("content-type", kind)];
@@ -557,13 +557,13 @@ fn tail(log: &str) -> String {
 
 /// The response to one request.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     pub head: String,
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     #[track_caller]
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.body))
@@ -571,7 +571,13 @@ impl Answer {
 }
 
 /// Sends one request on its own connection. Uses HTTP/1.0, so that the response ends when the connection closes.
-pub fn request(to: SocketAddr, method: &str, path: &str, fields: &[(&str, &str)], body: &[u8]) -> io::Result<Answer> {
+pub fn request(
+    to: SocketAddr,
+    method: &str,
+    path: &str,
+    fields: &[(&str, &str)],
+    body: &[u8],
+) -> io::Result<HttpResponse> {
     let mut stream = TcpStream::connect(to)?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let mut head = format!("{method} {path} HTTP/1.0\r\nconnection: close\r\ncontent-length: {}\r\n", body.len());
@@ -588,7 +594,7 @@ pub fn request(to: SocketAddr, method: &str, path: &str, fields: &[(&str, &str)]
     let end = bytes.windows(4).position(|window| window == b"\r\n\r\n").ok_or_else(truncated)?;
     let head = String::from_utf8_lossy(&bytes[..end]).into_owned();
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(truncated)?;
-    Ok(Answer { status, head, body: String::from_utf8_lossy(&bytes[end + 4..]).into_owned() })
+    Ok(HttpResponse { status, head, body: String::from_utf8_lossy(&bytes[end + 4..]).into_owned() })
 }
 
 /// A service in a container of `orca-test/app:VERSION`, reached as `NAME.test`. `extra` is more TOML for the service:

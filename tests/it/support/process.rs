@@ -15,13 +15,13 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The exit code and the output of a finished command.
 #[derive(Debug, Clone)]
-pub struct Ran {
+pub struct CommandOutput {
     pub command: String,
     /// -1 if a signal terminated the process.
     pub code: i32,
     pub stdout: String,
     pub stderr: String,
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
 /// A running process whose output is being read. It does not outlive this value.
@@ -87,13 +87,13 @@ impl Running {
 
     /// Waits for the process to exit.
     #[track_caller]
-    pub fn end(mut self) -> Ran {
+    pub fn wait(mut self) -> CommandOutput {
         let description = format!("the end of {}", self.command);
         let (status, _): (ExitStatus, _) = wait_for(&description, EXIT_TIMEOUT, || self.child.try_wait().unwrap());
-        let took = self.started.elapsed();
+        let elapsed = self.started.elapsed();
         let stdout = self.stdout.finish();
         let stderr = self.stderr.finish();
-        Ran { command: self.command.clone(), code: status.code().unwrap_or(-1), stdout, stderr, took }
+        CommandOutput { command: self.command.clone(), code: status.code().unwrap_or(-1), stdout, stderr, elapsed }
     }
 }
 
@@ -149,15 +149,15 @@ impl io::Write for SharedBuffer {
     }
 }
 
-impl Ran {
+impl CommandOutput {
     /// Fails the test unless the exit code is 0.
     #[track_caller]
-    pub fn succeeded(self) -> Ran {
+    pub fn succeeded(self) -> CommandOutput {
         self.exited(0)
     }
 
     #[track_caller]
-    pub fn exited(self, code: i32) -> Ran {
+    pub fn exited(self, code: i32) -> CommandOutput {
         assert_eq!(self.code, code, "{self}");
         self
     }
@@ -177,7 +177,7 @@ impl Ran {
 
     /// Fails the test unless standard output contains all of these texts.
     #[track_caller]
-    pub fn prints(self, parts: &[&str]) -> Ran {
+    pub fn assert_stdout_contains(self, parts: &[&str]) -> CommandOutput {
         for part in parts {
             assert!(self.stdout.contains(part), "no `{part}` in what it printed: {self}");
         }
@@ -186,7 +186,7 @@ impl Ran {
 
     /// Fails the test unless standard error contains all of these texts.
     #[track_caller]
-    pub fn says(self, parts: &[&str]) -> Ran {
+    pub fn assert_stderr_contains(self, parts: &[&str]) -> CommandOutput {
         for part in parts {
             assert!(self.stderr.contains(part), "no `{part}` in what it said: {self}");
         }
@@ -194,9 +194,9 @@ impl Ran {
     }
 }
 
-impl fmt::Display for Ran {
+impl fmt::Display for CommandOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Ran { command, code, stdout, stderr, took } = self;
-        write!(f, "`{command}` ended with {code} after {took:.1?}\n--- stdout\n{stdout}--- stderr\n{stderr}")
+        let CommandOutput { command, code, stdout, stderr, elapsed } = self;
+        write!(f, "`{command}` ended with {code} after {elapsed:.1?}\n--- stdout\n{stdout}--- stderr\n{stderr}")
     }
 }

@@ -15,7 +15,7 @@ use orca_tests::history::{History, Read, Write};
 
 use super::cluster::Cluster;
 use super::node::orca_binary;
-use super::process::{Ran, Running};
+use super::process::{CommandOutput, Running};
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
 const REGISTERS: [&str; 2] = ["REGISTER_A", "REGISTER_B"];
@@ -77,7 +77,7 @@ impl Recorder {
     }
 
     /// Records one read by another client. `orca` runs the CLI with the given arguments.
-    pub fn read_with(&self, orca: impl FnOnce(&[&str]) -> Ran) -> Ran {
+    pub fn read_with(&self, orca: impl FnOnce(&[&str]) -> CommandOutput) -> CommandOutput {
         self.shared.read(orca)
     }
 
@@ -134,7 +134,7 @@ impl Shared {
         end.is_some()
     }
 
-    fn read(&self, orca: impl FnOnce(&[&str]) -> Ran) -> Ran {
+    fn read(&self, orca: impl FnOnce(&[&str]) -> CommandOutput) -> CommandOutput {
         let start = self.epoch.elapsed();
         let output = orca(&["secrets", "list", "--json"]);
         let end = self.epoch.elapsed();
@@ -156,10 +156,10 @@ impl Shared {
         output
     }
 
-    fn orca(&self, address: &str, arguments: &[&str], input: &str) -> Ran {
+    fn orca(&self, address: &str, arguments: &[&str], input: &str) -> CommandOutput {
         let mut command = Command::new(orca_binary());
         command.env("ORCA_CONTEXT", &self.contexts).env("ORCA_ADDRESS", address).env("ORCA_TOKEN", &self.token);
         command.args(arguments);
-        Running::start(command, input.as_bytes()).end()
+        Running::start(command, input.as_bytes()).wait()
     }
 }

@@ -20,15 +20,15 @@ impl Terminal {
     pub fn open(client: Command) -> Terminal {
         let terminal = Terminal { client, directory: tempfile::tempdir().unwrap() };
         terminal.tmux(&["-f", "/dev/null", "new-session", "-d", "-x", "100", "-y", "30", "env PS1='$ ' sh"]);
-        terminal.sees("$");
+        terminal.wait_for_text("$");
         terminal
     }
 
     /// A terminal in which `orca tui` has connected, and shows a running service.
     pub fn dashboard(client: Command) -> Terminal {
         let terminal = Terminal::open(client);
-        terminal.runs(&format!("{} tui", orca_binary().display()));
-        terminal.sees("running");
+        terminal.run_line(&format!("{} tui", orca_binary().display()));
+        terminal.wait_for_text("running");
         terminal
     }
 
@@ -49,21 +49,21 @@ impl Terminal {
         self.tmux(&["capture-pane", "-p"])
     }
 
-    pub fn types(&self, text: &str) {
+    pub fn type_text(&self, text: &str) {
         self.tmux(&["send-keys", "-l", text]);
     }
 
-    pub fn presses(&self, key: &str) {
+    pub fn press_key(&self, key: &str) {
         self.tmux(&["send-keys", key]);
     }
 
-    pub fn runs(&self, line: &str) {
-        self.types(line);
-        self.presses("Enter");
+    pub fn run_line(&self, line: &str) {
+        self.type_text(line);
+        self.press_key("Enter");
     }
 
     #[track_caller]
-    pub fn sees(&self, text: &str) {
+    pub fn wait_for_text(&self, text: &str) {
         wait_until(&format!("`{text}` on the screen"), WAIT_TIMEOUT, || self.screen().contains(text));
     }
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 use orca_model::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT};
 use orca_test_bed::Part;
 
-use crate::support::{Cluster, Dialog, WAIT_TIMEOUT, request, wait_until};
+use crate::support::{Cluster, ExecSession, WAIT_TIMEOUT, request, wait_until};
 
 const NODES: [u8; 2] = [1, 2];
 const UNDERLAY_MTU: &str = "1450";
@@ -121,7 +121,7 @@ impl<'a> Scenario<'a> {
             machines.write(node, "/etc/resolv.conf", "nameserver 127.0.0.1\n");
         }
 
-        machines.machine(1).found().unwrap();
+        machines.machine(1).bootstrap().unwrap();
         machines.machine(2).join(&machines.machine(1), "--agent").unwrap();
         wait_until("both nodes to be alive", WAIT_TIMEOUT, || {
             let listed = machines.orca(1, &["nodes", "--json"]).succeeded().json();
@@ -162,7 +162,10 @@ impl<'a> Scenario<'a> {
         self.machines.write(1, "/root/cluster.toml", "[network]\ntunnel = \"vxlan\"\n");
         self.machines.orca(1, &["deploy", "-y", "-f", "/root/cluster.toml"]).succeeded();
         self.machines.wait_for_paths("vxlan", "");
-        self.machines.orca(1, &["dataplane"]).succeeded().prints(&["n1 -> n2  VXLAN", "n2 -> n1  VXLAN"]);
+        self.machines
+            .orca(1, &["dataplane"])
+            .succeeded()
+            .assert_stdout_contains(&["n1 -> n2  VXLAN", "n2 -> n1  VXLAN"]);
     }
 
     /// Names and aliases reach declared and undeclared ports in both directions.
@@ -243,7 +246,7 @@ impl<'a> Scenario<'a> {
         self.machines.bed().block_udp(Some(DEFAULT_TUNNEL_PORT)).unwrap();
         let reason = format!("allow UDP port {DEFAULT_TUNNEL_PORT}");
         self.machines.wait_for_paths("mesh", &reason);
-        self.machines.orca(1, &["dataplane"]).succeeded().prints(&["n1 -> n2  mesh", &reason]);
+        self.machines.orca(1, &["dataplane"]).succeeded().assert_stdout_contains(&["n1 -> n2  mesh", &reason]);
         self.wait_for_all_ports(Path::Mesh);
         self.wait_for_proxy(Path::Mesh);
 
@@ -251,32 +254,32 @@ impl<'a> Scenario<'a> {
         self.machines.wait_for_paths("vxlan", "");
         self.wait_for_all_ports(Path::Tunnel);
         self.wait_for_proxy(Path::Tunnel);
-        assert_eq!(idle.ask("/peer"), self.web.address.to_string());
+        assert_eq!(idle.request("/peer"), self.web.address.to_string());
     }
 
     /// A UDP client that connects only once follows its service to the next replica, and still uses the tunnel.
     fn check_replaced_replica(&self) {
         let command = ["/orca-test-app", "datagrams", "worker:9000"];
-        let mut socket = Dialog::start(self.machines, self.web.node, &self.web.container, &command);
+        let mut socket = ExecSession::start(self.machines, self.web.node, &self.web.container, &command);
         assert!(socket.receive().starts_with("10.212."));
-        assert_eq!(socket.ask(""), format!("worker {}", self.web.address));
+        assert_eq!(socket.request(""), format!("worker {}", self.web.address));
         let project = OWN_PROJECT.replace("VERSION = \"worker\"", "VERSION = \"next\"");
         self.machines.write(1, "/root/apps/services/it/service.toml", format!("project = \"it\"\n{project}"));
         self.machines.orca(1, &["deploy", "-y", "-f", "/root/apps"]).succeeded();
         let expected = format!("next {}", self.web.address);
-        wait_until("a response from the new replica", WAIT_TIMEOUT, || socket.ask("") == expected);
+        wait_until("a response from the new replica", WAIT_TIMEOUT, || socket.request("") == expected);
     }
 
     /// A request to a node that has lost power fails, instead of waiting until TCP gives up.
     fn check_lost_node(&self) {
         let mut connection = self.connect(&self.web, "db:8080");
         self.machines.machine(self.db.node).kill(Part::Machine).unwrap();
-        let response = connection.ask("/peer");
+        let response = connection.request("/peer");
         assert!(response.starts_with("db:8080: "), "{response}");
     }
 
-    fn connect(&self, caller: &Replica, host: &str) -> Dialog {
-        let mut connection = Dialog::connect(self.machines, caller.node, &caller.container, host);
+    fn connect(&self, caller: &Replica, host: &str) -> ExecSession {
+        let mut connection = ExecSession::connect(self.machines, caller.node, &caller.container, host);
         let peer = connection.receive();
         assert!(peer.starts_with("10.212."), "{peer}");
         connection
@@ -319,9 +322,9 @@ impl<'a> Scenario<'a> {
     }
 }
 
-fn assert_connections_open(held: &mut [(Dialog, String)], step: &str) {
+fn assert_connections_open(held: &mut [(ExecSession, String)], step: &str) {
     for (connection, source) in held {
-        assert_eq!(connection.ask("/peer"), *source, "{step}");
+        assert_eq!(connection.request("/peer"), *source, "{step}");
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::World;
-use crate::support::{Node, Ran, docker, wait_for};
+use crate::support::{CommandOutput, Node, docker, wait_for};
 
 /// A crash loop is reported after three exits, and on a busy disk Docker takes ten seconds or more for each.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(120);
@@ -27,7 +27,7 @@ pub enum TargetNode {
 /// An action that breaks a service after its deploy.
 type Injection = Box<dyn Fn(&Case<'_>) + Send + Sync>;
 /// A command that runs after the deploy, and must be refused.
-type LaterCommand = Box<dyn Fn(&Case<'_>) -> Ran + Send + Sync>;
+type LaterCommand = Box<dyn Fn(&Case<'_>) -> CommandOutput + Send + Sync>;
 
 pub struct Fault {
     /// Also the name of the service to diagnose.
@@ -121,7 +121,7 @@ impl Fault {
     pub fn expect_later_refusal<const N: usize>(
         mut self,
         exit: i32,
-        command: impl Fn(&Case<'_>) -> Ran + Send + Sync + 'static,
+        command: impl Fn(&Case<'_>) -> CommandOutput + Send + Sync + 'static,
         words: [&str; N],
     ) -> Fault {
         self.expect =
@@ -157,7 +157,7 @@ impl Fault {
             |index| if becomes_ready(index) || is_crash_loop { DIAGNOSIS_TIMEOUT } else { FAILING_READY_TIMEOUT };
 
         let files = self.files.iter().enumerate();
-        let deploys: Vec<Ran> = files.map(|(index, file)| self.deploy(case, file, timeout(index))).collect();
+        let deploys: Vec<CommandOutput> = files.map(|(index, file)| self.deploy(case, file, timeout(index))).collect();
         let (last, before) = deploys.split_last().expect("a fault has a file");
         if let Some(failed) = before.iter().find(|output| output.code != 0) {
             return Finding::incorrect(format!("a deploy before it failed: {failed}"));
@@ -182,7 +182,7 @@ impl Fault {
         }
     }
 
-    fn deploy(&self, case: &Case<'_>, file: &str, ready_timeout: Duration) -> Ran {
+    fn deploy(&self, case: &Case<'_>, file: &str, ready_timeout: Duration) -> CommandOutput {
         let table = format!("[service.deploy]\nready_timeout_secs = {}\n", ready_timeout.as_secs());
         let file = &file.replace("[service.deploy]\n", &table);
         let wait = if self.detach { "--detach" } else { "--wait" };
@@ -192,7 +192,7 @@ impl Fault {
     }
 }
 
-fn is_stale_plan(output: &Ran) -> bool {
+fn is_stale_plan(output: &CommandOutput) -> bool {
     output.code == 6 && output.stderr.contains("has changed since the plan")
 }
 
@@ -201,7 +201,7 @@ impl Case<'_> {
         self.node.name(self.service)
     }
 
-    pub fn orca(&self, arguments: &[&str]) -> Ran {
+    pub fn orca(&self, arguments: &[&str]) -> CommandOutput {
         self.node.orca(arguments)
     }
 
@@ -258,7 +258,7 @@ fn check_diagnosis(diagnosis: &Value, code: &str, words: &[String]) -> Finding {
 }
 
 impl Finding {
-    fn refusal(output: &Ran, words: &[String]) -> Finding {
+    fn refusal(output: &CommandOutput, words: &[String]) -> Finding {
         let message = output.stderr.replace('\n', " ");
         let missing = words.iter().find(|word| !message.contains(*word));
         let mismatch = missing.map(|word| format!("`{word}` is not said: {message}"));

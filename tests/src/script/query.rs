@@ -218,7 +218,7 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
             let attempts = attempts.all.iter().map(|attempt| {
                 let outcome =
                     attempt.ended.as_ref().map_or_else(|| "is not over".to_owned(), |end| end.result.to_string());
-                format!("{} {outcome}", attempt.in_words())
+                format!("{} {outcome}", attempt.describe())
             });
             let attempts: Vec<String> = attempts.collect();
             Some(if attempts.is_empty() { "none".to_owned() } else { attempts.join("; ") })

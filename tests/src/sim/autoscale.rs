@@ -106,7 +106,7 @@ impl Run {
 
             self.world.advance(TICK);
             self.ticks += 1;
-            let count = self.world.state.services[&self.name].wanted();
+            let count = self.world.state.services[&self.name].desired_replicas();
             if self.replica_counts.last() != Some(&count) {
                 self.replica_counts.push(count);
             }

@@ -178,7 +178,7 @@ impl Run {
             Disturbance::Drain => {
                 let node = self.drained.unwrap_or_else(|| self.pick_node());
                 self.drained = Some(node);
-                Command::SetNodeDuty { node, duty: Availability::Drain }
+                Command::SetNodeAvailability { node, availability: Availability::Drain }
             }
             Disturbance::SecretChange => workload::set_secret(&self.world),
             Disturbance::Deploy => {
@@ -306,6 +306,6 @@ impl Run {
 /// Whether the service has no rollout, and exactly the desired replicas of its current revision.
 fn is_fully_placed(state: &State, name: &ServiceName, deployed: &Deployed) -> bool {
     deployed.rollout.is_none()
-        && state.placements_of(name).count() == deployed.wanted() as usize
+        && state.placements_of(name).count() == deployed.desired_replicas() as usize
         && state.placements_of(name).all(|(_, placement)| placement.revision == deployed.template())
 }

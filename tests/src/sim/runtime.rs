@@ -154,7 +154,7 @@ impl Runtime {
             }
             // A container that was created and has disappeared is not created again.
             Task::Create { replica, desired, .. }
-                if desired.duty == DesiredPhase::Once && !self.created_one_offs.insert(*replica) =>
+                if desired.availability == DesiredPhase::Once && !self.created_one_offs.insert(*replica) =>
             {
                 let result = match self.containers.contains_key(replica) {
                     true => ActionResult::Created,
@@ -162,7 +162,9 @@ impl Runtime {
                 };
                 (rng.random_range(5..100), result)
             }
-            Task::Start { replica, desired, .. } if desired.duty == DesiredPhase::Once && self.has_exited(*replica) => {
+            Task::Start { replica, desired, .. }
+                if desired.availability == DesiredPhase::Once && self.has_exited(*replica) =>
+            {
                 (5, ActionResult::Ended(Exited { code: self.containers[replica].last_exit_code, ..Exited::default() }))
             }
             Task::Create { replica, desired, image, .. } => {
@@ -199,7 +201,7 @@ impl Runtime {
                     subnet: subnet.map_or(BRIDGE, |subnet| subnet.network()),
                     host: None,
                     running: None,
-                    once: (desired.duty == DesiredPhase::Once).then(|| exit_code(&desired.workload)),
+                    once: (desired.availability == DesiredPhase::Once).then(|| exit_code(&desired.workload)),
                     start_count: 0,
                     last_exit_code: 0,
                 };
@@ -277,7 +279,7 @@ impl Runtime {
     /// Whether a container that has never run lacks a volume of its desired state.
     fn is_outdated(&self, replica: ReplicaId, desired: &DesiredReplica) -> bool {
         let is_new = self.containers.get(&replica).is_some_and(|container| container.start_count == 0);
-        is_new && desired.duty != DesiredPhase::Once && !self.storage.has_mounts(replica, desired)
+        is_new && desired.availability != DesiredPhase::Once && !self.storage.has_mounts(replica, desired)
     }
 
     fn has_exited(&self, replica: ReplicaId) -> bool {

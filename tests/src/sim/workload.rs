@@ -45,8 +45,8 @@ pub fn perform_random_action(world: &mut World) -> Option<u64> {
         (12, _) if world.nodes.len() > 1 => {
             let nodes: Vec<NodeId> = world.nodes.keys().copied().collect();
             let node = nodes[world.rng.random_range(0..nodes.len())];
-            let duty = if world.rng.random_bool(0.5) { Availability::Drain } else { Availability::Serve };
-            Command::SetNodeDuty { node, duty }
+            let availability = if world.rng.random_bool(0.5) { Availability::Drain } else { Availability::Serve };
+            Command::SetNodeAvailability { node, availability }
         }
         (0..=4, _) | (_, None) => random_deploy(world),
         (5, Some(service)) => Command::Scale { service, replicas: world.rng.random_range(0..4) },
@@ -251,7 +251,7 @@ pub fn put(project: Project, prune: bool, replace: bool) -> Command {
         replace,
         if_generation: None,
         settings: None,
-        recalls: true,
+        cancels_removal: true,
         addresses: true,
         images: Default::default(),
         built: Default::default(),

@@ -38,14 +38,14 @@ fn find_cycles(modules: &Modules) -> Vec<Finding> {
     for module in graph.keys().map(String::as_str) {
         let Some(cycle) = shortest_cycle(&graph, module).filter(|_| !reported.contains(module)) else { continue };
 
-        let mut why = format!("import cycle {}; move the shared items to a separate module", cycle.join(" -> "));
+        let mut message = format!("import cycle {}; move the shared items to a separate module", cycle.join(" -> "));
         for (from, to) in cycle.iter().zip(&cycle[1..]) {
             let (file, line) = graph[*from][*to];
-            why.push_str(&format!("\n    {}:{line}: {from} uses {to}", file.display()));
+            message.push_str(&format!("\n    {}:{line}: {from} uses {to}", file.display()));
         }
 
         let (file, line) = graph[module][cycle[1]];
-        findings.push(Finding { file: file.to_owned(), line, why });
+        findings.push(Finding { file: file.to_owned(), line, message });
         reported.extend(cycle);
     }
     findings
@@ -95,8 +95,8 @@ mod tests {
 
     fn cycle_descriptions(source: &str) -> Vec<String> {
         let findings = findings(&[("lib.rs", source)]).unwrap();
-        let cycle = |why: &str| why.split(';').next().unwrap().replace("import cycle ", "");
-        findings.iter().map(|finding| cycle(&finding.why)).collect()
+        let cycle = |message: &str| message.split(';').next().unwrap().replace("import cycle ", "");
+        findings.iter().map(|finding| cycle(&finding.message)).collect()
     }
 
     /// Whether the code in `a` uses its sibling `b`.

@@ -143,10 +143,10 @@ pub fn check(root: &Path) -> Result<Vec<Finding>> {
     for package in packages {
         let name = package["name"].as_str().context("a package has a name")?;
         let manifest = package["manifest_path"].as_str().context("a package has a manifest")?;
-        let found = |why| Finding {
+        let found = |message| Finding {
             file: Path::new(manifest).strip_prefix(root).unwrap_or(Path::new(manifest)).to_owned(),
             line: 0,
-            why,
+            message,
         };
         let Some(edges) = EDGES.iter().find(|edges| edges.of == name) else {
             findings.push(found(format!("`{name}` is not in the list of xtask/src/tidy/edges.rs")));

@@ -76,8 +76,8 @@ pub fn check(packages: &[Package]) -> Vec<Finding> {
 }
 
 fn check_package(package: &Package) -> Option<Finding> {
-    let why = format!("{} {}: {:#}", package.name, package.version, verify(package).err()?);
-    Some(Finding { file: "Cargo.lock".into(), line: 0, why })
+    let message = format!("{} {}: {:#}", package.name, package.version, verify(package).err()?);
+    Some(Finding { file: "Cargo.lock".into(), line: 0, message })
 }
 
 fn verify(package: &Package) -> Result<()> {
@@ -158,7 +158,7 @@ mod tests {
             package("undeclared", None, CRATES_IO),
             package("fork", Some("MIT"), "git+https://example.com/fork"),
         ]);
-        let names: Vec<&str> = findings.iter().filter_map(|finding| finding.why.split(' ').next()).collect();
+        let names: Vec<&str> = findings.iter().filter_map(|finding| finding.message.split(' ').next()).collect();
         assert_eq!(names, ["copyleft", "undeclared", "fork"]);
     }
 }

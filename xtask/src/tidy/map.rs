@@ -8,7 +8,7 @@ use super::Finding;
 const ARCHITECTURE: &str = "ARCHITECTURE.md";
 
 pub fn check(root: &Path, files: &[PathBuf]) -> Vec<Finding> {
-    let finding = |why| Finding { file: ARCHITECTURE.into(), line: 0, why };
+    let finding = |message| Finding { file: ARCHITECTURE.into(), line: 0, message };
     let Ok(document) = fs::read_to_string(root.join(ARCHITECTURE)) else {
         return vec![finding("the file is missing; it must describe every crate".to_owned())];
     };

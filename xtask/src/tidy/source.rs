@@ -30,7 +30,11 @@ pub fn check(root: &Path, files: &[PathBuf]) -> Result<Vec<Finding>> {
     for file in files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "rs")) {
         let text = fs::read_to_string(root.join(file)).with_context(|| format!("cannot read {}", file.display()))?;
         let found = violations(&file.to_string_lossy(), &text);
-        findings.extend(found.into_iter().map(|(line, why)| Finding { file: file.clone(), line, why: why.to_owned() }));
+        findings.extend(found.into_iter().map(|(line, message)| Finding {
+            file: file.clone(),
+            line,
+            message: message.to_owned(),
+        }));
     }
     Ok(findings)
 }
@@ -48,7 +52,7 @@ fn violations(file: &str, text: &str) -> Vec<(usize, &'static str)> {
     for (index, line) in lines.iter().enumerate() {
         is_test |= starts_tests(&lines, index);
         let code = line.split("//").next().unwrap_or_default();
-        let mut report = |why| violations.push((index + 1, why));
+        let mut report = |message| violations.push((index + 1, message));
 
         if has_word(line, "TODO") || has_word(line, "XXX") {
             report("unfinished work: complete it, or open an issue and refer to it");

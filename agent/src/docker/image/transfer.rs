@@ -11,7 +11,7 @@ use futures_util::StreamExt as _;
 use orca_model::report::replica::Pulling;
 use orca_transfer::image::{Export, ImageSender, TransferError, content_id};
 use orca_wire::Stream;
-use orca_wire::message::image::{ImageMessage, Offer, SILENCE_MAX};
+use orca_wire::message::image::{ImageMessage, Offer, TRANSFER_IDLE_TIMEOUT};
 use orca_wire::stream::{Item, StreamError};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
@@ -47,8 +47,8 @@ impl Docker {
         stream: &mut Stream,
         progress: &mut (dyn FnMut(Pulling) + Send),
     ) -> Result<u64, TransferError> {
-        stream.may_rest();
-        let offer = match stream.next_within(SILENCE_MAX).await? {
+        stream.allow_long_pauses();
+        let offer = match stream.next_within(TRANSFER_IDLE_TIMEOUT).await? {
             ImageMessage::Offer(offer) => offer,
             other => return Err(other.into()),
         };
@@ -128,7 +128,7 @@ impl Docker {
         received: &mut u64,
         progress: &mut (dyn FnMut(Pulling) + Send),
     ) -> Result<Result<ImageInspect, String>, TransferError> {
-        let total = match stream.next_within(SILENCE_MAX).await? {
+        let total = match stream.next_within(TRANSFER_IDLE_TIMEOUT).await? {
             ImageMessage::Archive { bytes } => bytes,
             other => return Err(other.into()),
         };
@@ -141,8 +141,8 @@ impl Docker {
         let forward = async move {
             let mut bytes = 0;
             loop {
-                let item = timeout(SILENCE_MAX, stream.next_item::<ImageMessage>()).await;
-                match item.map_err(|_| StreamError::Deadline(SILENCE_MAX))??.ok_or(StreamError::Ended)? {
+                let item = timeout(TRANSFER_IDLE_TIMEOUT, stream.next_item::<ImageMessage>()).await;
+                match item.map_err(|_| StreamError::Deadline(TRANSFER_IDLE_TIMEOUT))??.ok_or(StreamError::Ended)? {
                     Item::Bytes(chunk) => {
                         bytes += chunk.len() as u64;
                         progress(Pulling { bytes, total });
@@ -159,7 +159,7 @@ impl Docker {
         };
 
         // The response starts only when the whole archive has arrived, however slow the connection is.
-        let client = self.client_with_timeout(SILENCE_MAX * 48)?;
+        let client = self.client_with_timeout(TRANSFER_IDLE_TIMEOUT * 48)?;
         let import = async {
             let mut lines = Box::pin(client.import_image_stream(ImportImageOptions::default(), body, None));
             let mut output = String::new();

@@ -150,7 +150,7 @@ mod tests {
 
     use orca_model::id::NodeId;
     use orca_model::network::overlay::{CONTAINER_CIDR, TunnelKind};
-    use orca_model::route::{Endpoint, Reach};
+    use orca_model::route::{BackendLocation, Endpoint};
 
     use super::*;
     use crate::testing::upstream;
@@ -162,12 +162,13 @@ mod tests {
     /// The service `shop/db`. A replica is `here ADDRESS`, `tunnel ADDRESS` or `mesh`, and may be followed by its weight.
     fn db(replicas: &[&str]) -> Upstream {
         let endpoint = Endpoint { address: Some([10, 212, 0, 16].into()), port: Some(80), internal: false };
-        let mut db = Arc::unwrap_or_clone(upstream(endpoint, &vec![Reach::Via(NodeId(2)); replicas.len()]));
+        let mut db =
+            Arc::unwrap_or_clone(upstream(endpoint, &vec![BackendLocation::Remote(NodeId(2)); replicas.len()]));
         for (backend, replica) in db.backends.iter_mut().zip(replicas) {
             let (location, weight) = replica.split_once(" x").unwrap_or((*replica, "1"));
             backend.weight = weight.parse().unwrap();
             match location.split_once(' ') {
-                Some(("here", address)) => backend.reach = Reach::Here(address.parse().unwrap()),
+                Some(("here", address)) => backend.reach = BackendLocation::Local(address.parse().unwrap()),
                 Some((_, address)) => backend.routed = Some(address.parse().unwrap()),
                 None => {}
             }

@@ -180,22 +180,25 @@ pub(super) mod tests {
     use hickory_proto::rr::Name;
     use orca_model::id::{Label, NodeId};
     use orca_model::network::SERVICE_CIDR;
-    use orca_model::route::{Endpoint, Reach};
+    use orca_model::route::{BackendLocation, Endpoint};
     use proptest::prelude::*;
 
     use super::*;
     use crate::network::discovery::records::{self, Coverage};
     use crate::testing::upstream;
 
-    fn local_reach(address: &str) -> Reach {
-        Reach::Here(address.parse::<SocketAddr>().unwrap())
+    fn local_reach(address: &str) -> BackendLocation {
+        BackendLocation::Local(address.parse::<SocketAddr>().unwrap())
     }
 
     fn tables() -> Tables {
         let endpoint = |last, internal| Endpoint { address: Some([10, 212, 0, last].into()), port: Some(80), internal };
         let services = [
-            ("shop/cache", upstream(endpoint(16, false), &[local_reach("172.18.0.5:80"), Reach::Via(NodeId(2))])),
-            ("shop/far", upstream(endpoint(17, true), &[Reach::Via(NodeId(2))])),
+            (
+                "shop/cache",
+                upstream(endpoint(16, false), &[local_reach("172.18.0.5:80"), BackendLocation::Remote(NodeId(2))]),
+            ),
+            ("shop/far", upstream(endpoint(17, true), &[BackendLocation::Remote(NodeId(2))])),
             ("shop/host", upstream(endpoint(18, true), &[local_reach("127.0.0.1:80")])),
             ("shop/worker", upstream(Endpoint { port: None, ..endpoint(20, false) }, &[local_reach("172.18.0.6:0")])),
             ("blog/web", upstream(endpoint(19, false), &[])),

@@ -13,7 +13,7 @@ use hickory_proto::rr::RecordType;
 use orca_dataplane::mesh::{Channel, Connecting, MeshConnector};
 use orca_dataplane::{DataPlane, NoModules};
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
-use orca_model::route::{Endpoint, Reach, Upstream};
+use orca_model::route::{BackendLocation, Endpoint, Upstream};
 use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -94,7 +94,7 @@ fn with_node_and_container(
         ip("link set n0 master br0 up");
 
         let directory = Directory::new();
-        directory.switch().turn(is_steered).unwrap();
+        directory.switch().set_enabled(is_steered).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let mesh: Arc<dyn MeshConnector> = Arc::new(EchoingPeer);
@@ -208,11 +208,11 @@ fn tables(services: impl IntoIterator<Item = (&'static str, Arc<Upstream>)>) -> 
 }
 
 /// A local replica that responds to each connection and datagram with `prefix` and the received data.
-fn replica(prefix: &'static str) -> Reach {
+fn replica(prefix: &'static str) -> BackendLocation {
     replica_at(0, prefix)
 }
 
-fn replica_at(port: u16, prefix: &'static str) -> Reach {
+fn replica_at(port: u16, prefix: &'static str) -> BackendLocation {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
     let address = listener.local_addr().unwrap();
     let socket = UdpSocket::bind(address).unwrap();
@@ -232,7 +232,7 @@ fn replica_at(port: u16, prefix: &'static str) -> Reach {
         }
     });
 
-    Reach::Here(address)
+    BackendLocation::Local(address)
 }
 
 fn is_root() -> bool {
@@ -252,8 +252,8 @@ fn containers_reach_services_by_name_wherever_their_replicas_are() {
 
 fn reach_services(is_steered: bool) {
     let services = || {
-        let local = upstream(endpoint(16, false), &[Reach::Here("172.30.0.9:6379".parse().unwrap())]);
-        let remote = upstream(endpoint(18, true), &[Reach::Via(NodeId(2))]);
+        let local = upstream(endpoint(16, false), &[BackendLocation::Local("172.30.0.9:6379".parse().unwrap())]);
+        let remote = upstream(endpoint(18, true), &[BackendLocation::Remote(NodeId(2))]);
         // The proxy and an unrelated process listen on service ports on all addresses.
         for (port, is_shared) in [(80, true), (81, false)] {
             let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
@@ -323,8 +323,8 @@ fn reach_every_port(is_steered: bool) {
         let portless = |last| Endpoint { port: None, ..endpoint(last, true) };
         tables([
             ("shop/cache", upstream(endpoint(16, true), &[replica("cache")])),
-            ("shop/worker", upstream(portless(17), &[Reach::Here((Ipv4Addr::LOCALHOST, 0).into())])),
-            ("shop/far", upstream(portless(18), &[Reach::Via(NodeId(2))])),
+            ("shop/worker", upstream(portless(17), &[BackendLocation::Local((Ipv4Addr::LOCALHOST, 0).into())])),
+            ("shop/far", upstream(portless(18), &[BackendLocation::Remote(NodeId(2))])),
         ])
     };
     with_node_and_container(is_steered, services, |container| {
@@ -358,8 +358,8 @@ fn unready_services() -> Tables {
     replica_at(9000, "peer");
     let mut tables = tables([
         ("shop/db", upstream(endpoint(16, true), &[replica("db")])),
-        ("shop/far", upstream(Endpoint { port: None, ..endpoint(17, true) }, &[Reach::Via(NodeId(2))])),
-        ("shop/self", upstream(endpoint(18, false), &[Reach::Here((IN_SHOP, 6379).into())])),
+        ("shop/far", upstream(Endpoint { port: None, ..endpoint(17, true) }, &[BackendLocation::Remote(NodeId(2))])),
+        ("shop/self", upstream(endpoint(18, false), &[BackendLocation::Local((IN_SHOP, 6379).into())])),
     ]);
 
     for (id, upstream) in (1..).zip(tables.services.values_mut()) {
@@ -404,7 +404,7 @@ fn a_service_without_a_ready_replica_resolves_and_resets_connections() {
 
     let services = || {
         let mut stopped = upstream(endpoint(16, false), &[]);
-        Arc::make_mut(&mut stopped).absence = orca_model::route::Absence::Stopped;
+        Arc::make_mut(&mut stopped).absence = orca_model::route::NoBackendReason::Stopped;
         tables([("shop/stopped", stopped)])
     };
     with_node_and_container(true, services, |container| {

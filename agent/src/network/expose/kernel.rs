@@ -266,7 +266,7 @@ impl KernelForwarder {
         }
 
         // A node whose process is unreachable still relays clients.
-        self.peer_addresses.extend(tables.neighbours.values().map(|mesh| mesh.ip().to_canonical()));
+        self.peer_addresses.extend(tables.mesh_peers.values().map(|mesh| mesh.ip().to_canonical()));
         let peer_addresses = self.peer_addresses.clone();
 
         let Some(mut kernel) = self.kernel.take() else { return };

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use orca_dataplane::l4;
 use orca_model::id::NodeId;
-use orca_model::route::{Backend, Exposed, Reach, Tables};
+use orca_model::route::{Backend, BackendLocation, Exposed, Tables};
 use orca_model::spec::ExposedPort;
 
 /// The kernel's part in serving a port.
@@ -47,7 +47,7 @@ impl Forwarding {
             .iter()
             .filter_map(|(id, weight)| {
                 let address =
-                    tables.neighbours.get(id).filter(|_| !exposed.closed_on.contains(id))?.ip().to_canonical();
+                    tables.mesh_peers.get(id).filter(|_| !exposed.closed_on.contains(id))?.ip().to_canonical();
                 Some(l4::Node { id: id.0, address, weight: *weight })
             })
             .collect();
@@ -95,7 +95,7 @@ impl Forwarding {
 fn node_weights(backends: &[Backend]) -> BTreeMap<NodeId, u16> {
     let mut weights: BTreeMap<NodeId, u16> = BTreeMap::new();
     for backend in backends {
-        if let Reach::Via(node) = backend.reach {
+        if let BackendLocation::Remote(node) = backend.reach {
             let weight = weights.entry(node).or_default();
             *weight = weight.saturating_add(backend.weight);
         }
@@ -135,8 +135,8 @@ mod tests {
     /// Replicas with their weights. Node 1 is this node.
     fn tables(replicas: &[(u8, u16)]) -> Tables {
         let reach = |(node, _): &(u8, u16)| match node {
-            1 => Reach::Here(([172, 18, 0, 2], 80).into()),
-            _ => Reach::Via(NodeId(u64::from(*node))),
+            1 => BackendLocation::Local(([172, 18, 0, 2], 80).into()),
+            _ => BackendLocation::Remote(NodeId(u64::from(*node))),
         };
         let mut upstream = upstream(Default::default(), &replicas.iter().map(reach).collect::<Vec<_>>());
         for (backend, (_, weight)) in Arc::make_mut(&mut upstream).backends.iter_mut().zip(replicas) {
@@ -150,7 +150,7 @@ mod tests {
         Tables {
             services: [(service.clone(), upstream)].into(),
             exposed: [(port, Exposed::new(service, exposure))].into(),
-            neighbours: [2, 3].map(|id: u8| (NodeId(id.into()), SocketAddr::from(([10, 0, 0, id], 6882)))).into(),
+            mesh_peers: [2, 3].map(|id: u8| (NodeId(id.into()), SocketAddr::from(([10, 0, 0, id], 6882)))).into(),
             ..Tables::default()
         }
     }
@@ -188,7 +188,7 @@ mod tests {
         let mut ipv6 = canary();
         exposed(&mut restricted).exposure.from.insert("10.0.0.0/8".parse().unwrap());
         exposed(&mut closed).closed_on.insert(NodeId(2));
-        ipv6.neighbours.insert(NodeId(2), "[2001:db8::2]:6882".parse().unwrap());
+        ipv6.mesh_peers.insert(NodeId(2), "[2001:db8::2]:6882".parse().unwrap());
 
         for (tables, outgoing, cause) in [
             (restricted, OUTGOING, "`from`"),

@@ -75,7 +75,7 @@ impl EbpfSwitch {
     }
 
     /// Enables or disables eBPF. A running server applies the change within a second.
-    pub fn turn(&self, on: bool) -> io::Result<()> {
+    pub fn set_enabled(&self, on: bool) -> io::Result<()> {
         let file = self.directory.join(FILE);
         if on {
             return match fs::remove_file(file) {
@@ -130,12 +130,12 @@ mod tests {
         let switch = || EbpfSwitch::of(directory.path().to_owned());
         assert!(!switch().is_off());
         for (on, times) in [(false, 2), (true, 2)] {
-            (0..times).for_each(|_| switch().turn(on).unwrap());
+            (0..times).for_each(|_| switch().set_enabled(on).unwrap());
             assert_eq!(switch().is_off(), !on);
         }
 
         let removed = EbpfSwitch::of(directory.path().join("removed"));
-        removed.turn(false).unwrap();
+        removed.set_enabled(false).unwrap();
         removed.clear().unwrap();
         assert!(!removed.has_node());
     }

@@ -6,7 +6,7 @@ use orca_dataplane::{DataPlane, NoModules};
 use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::network::PortPathKind;
 use orca_model::report::port_traffic::DropReason;
-use orca_model::route::{Exposed, Reach};
+use orca_model::route::{BackendLocation, Exposed};
 use orca_model::spec::{Exposure, PortLimits};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
@@ -55,7 +55,7 @@ impl Node {
     }
 
     /// Tables that expose the service, which has these replicas.
-    fn tables(&self, port: ExposedPort, replicas: &[Reach], configure: impl FnOnce(&mut Exposure)) -> Tables {
+    fn tables(&self, port: ExposedPort, replicas: &[BackendLocation], configure: impl FnOnce(&mut Exposure)) -> Tables {
         let service: ServiceName = "shop/db".parse().unwrap();
         let to = self.replica.port();
         let (from, limits) = Default::default();
@@ -78,7 +78,7 @@ impl Node {
     }
 
     async fn expose(&self, port: ExposedPort, from: &[&str], proxy_protocol: bool) {
-        let tables = self.tables(port, &[Reach::Here(self.replica)], |exposure| {
+        let tables = self.tables(port, &[BackendLocation::Local(self.replica)], |exposure| {
             exposure.from = from.iter().map(|network| network.parse().unwrap()).collect();
             exposure.proxy_protocol = proxy_protocol;
         });
@@ -86,7 +86,8 @@ impl Node {
     }
 
     async fn limit(&self, port: ExposedPort, limits: PortLimits) {
-        self.apply(self.tables(port, &[Reach::Here(self.replica)], |exposure| exposure.limits = limits)).await;
+        self.apply(self.tables(port, &[BackendLocation::Local(self.replica)], |exposure| exposure.limits = limits))
+            .await;
     }
 
     /// Waits until the port's status has at least this many drops.
@@ -266,8 +267,8 @@ async fn the_forwarder_drops_and_reports_datagrams_over_the_limit() {
 async fn udp_clients_stay_with_their_replica_when_another_is_added() {
     let node = Node::new(udp_replica("one").await);
     let port = free_port(Transport::Udp).await;
-    let first = Reach::Here(node.replica);
-    let second = Reach::Here(udp_replica("two").await);
+    let first = BackendLocation::Local(node.replica);
+    let second = BackendLocation::Local(udp_replica("two").await);
     let mut clients = Vec::new();
     for _ in 0..20 {
         clients.push(udp_client(port).await);
@@ -287,7 +288,7 @@ async fn udp_clients_stay_with_their_replica_when_another_is_added() {
 async fn the_largest_datagram_passes_through_the_mesh() {
     let node = Node::new(([127, 0, 0, 1], 9).into());
     let port = free_port(Transport::Udp).await;
-    node.apply(node.tables(port, &[Reach::Via(NodeId(2))], |_| {})).await;
+    node.apply(node.tables(port, &[BackendLocation::Remote(NodeId(2))], |_| {})).await;
     let client = udp_client(port).await;
     for length in [2000, 0, 65_507] {
         let datagram: Vec<u8> = (0..=u8::MAX).cycle().take(length).collect();
@@ -299,13 +300,14 @@ async fn the_largest_datagram_passes_through_the_mesh() {
 async fn a_canary_gets_its_share_and_a_relayed_client_is_not_balanced_again() {
     let node = Node::new(tcp_replica("canary").await);
     let port = free_port(Transport::Tcp).await;
-    let mut tables = node.tables(port, &[Reach::Here(node.replica), Reach::Via(NodeId(2))], |_| {});
+    let mut tables =
+        node.tables(port, &[BackendLocation::Local(node.replica), BackendLocation::Remote(NodeId(2))], |_| {});
     let backends = &mut Arc::make_mut(tables.services.values_mut().next().unwrap()).backends;
     backends[0].revision = Revision(2);
     backends[0].weight = 200;
     backends[1].weight = 800;
     let peer = IpAddr::from([127, 0, 0, 2]);
-    tables.neighbours.insert(NodeId(2), (peer, 6882).into());
+    tables.mesh_peers.insert(NodeId(2), (peer, 6882).into());
     node.apply(tables).await;
 
     let mut share = 0;

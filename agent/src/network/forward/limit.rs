@@ -56,7 +56,7 @@ pub struct Throttled<S> {
 /// Whether the kernel of another node relayed this client. That node has applied the limits and has selected this node.
 pub fn is_relayed(tables: &Tables, from: SocketAddr) -> bool {
     let is_source = |node: &SocketAddr| node.ip().to_canonical() == from.ip().to_canonical();
-    RELAY_PORTS.contains(&from.port()) && tables.neighbours.values().any(is_source)
+    RELAY_PORTS.contains(&from.port()) && tables.mesh_peers.values().any(is_source)
 }
 
 impl PortLimiter {
@@ -188,7 +188,7 @@ mod tests {
         let exposure = Exposure { to: port().number, from: Default::default(), proxy_protocol: false, limits };
         Tables {
             exposed: [(port(), Exposed::new("shop/db".parse().unwrap(), exposure))].into(),
-            neighbours: [(NodeId(2), "10.0.0.2:6882".parse().unwrap())].into(),
+            mesh_peers: [(NodeId(2), "10.0.0.2:6882".parse().unwrap())].into(),
             ..Tables::default()
         }
     }

@@ -2,7 +2,7 @@ use orca_dataplane::mesh::{Connecting, MeshConnector};
 use orca_dataplane::{Config, DataPlane, NoModules};
 use orca_model::id::{Label, NodeId, ReplicaId};
 use orca_model::network::SERVICE_CIDR;
-use orca_model::route::{Endpoint, Reach, Upstream};
+use orca_model::route::{BackendLocation, Endpoint, Upstream};
 
 use super::*;
 use crate::testing::upstream;
@@ -31,7 +31,7 @@ async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_lat
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
 
     let service: ServiceName = "shop/db".parse().unwrap();
-    let tables = |reaches: &[Reach]| {
+    let tables = |reaches: &[BackendLocation]| {
         let replaced = upstream(Default::default(), reaches);
         let replaced = Upstream { hold: Some(Duration::from_secs(10)), ..Upstream::clone(&replaced) };
         Arc::new(Tables { services: [(service.clone(), Arc::new(replaced))].into(), ..Tables::default() })
@@ -57,7 +57,7 @@ async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_lat
 
     let mut connecting = Box::pin(forwarder.connect_to_replica(&target, Channel::Stream));
     assert!(futures_util::FutureExt::now_or_never(&mut connecting).is_none(), "the connection is held");
-    dataplane.apply(tables(&[Reach::Via(NodeId(2))])).await;
+    dataplane.apply(tables(&[BackendLocation::Remote(NodeId(2))])).await;
     assert!(matches!(connecting.await, Some(NextHop::Mesh(..))));
 }
 
@@ -111,7 +111,7 @@ async fn a_connection_without_a_replica_is_counted() {
 }
 
 /// A forwarder for service names in front of `shop/db`, which is `internal` and declares port 5432.
-async fn forwarder_by_name(reach: Reach, routed: Option<SocketAddr>) -> (DataPlane, Forwarder) {
+async fn forwarder_by_name(reach: BackendLocation, routed: Option<SocketAddr>) -> (DataPlane, Forwarder) {
     let config = Config { http: vec![([127, 0, 0, 1], 0).into()], workers: 1, ..Config::default() };
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
 
@@ -146,7 +146,7 @@ fn target_at_port(port: u16) -> ForwardTarget {
 
 #[tokio::test]
 async fn only_its_own_project_reaches_the_undeclared_ports_of_a_service() {
-    let (_dataplane, forwarder) = forwarder_by_name(Reach::Via(NodeId(2)), None).await;
+    let (_dataplane, forwarder) = forwarder_by_name(BackendLocation::Remote(NodeId(2)), None).await;
     let shop = [172, 30, 0, 2];
     let blog = [172, 31, 0, 2];
     let host = [127, 0, 0, 1];
@@ -169,7 +169,7 @@ async fn a_routed_replica_is_reached_without_the_mesh() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (_dataplane, forwarder) =
-        forwarder_by_name(Reach::Via(NodeId(2)), Some(SocketAddr::new(address.ip(), 5432))).await;
+        forwarder_by_name(BackendLocation::Remote(NodeId(2)), Some(SocketAddr::new(address.ip(), 5432))).await;
     let target = target_at_port(address.port());
     assert!(matches!(forwarder.connect_to_replica(&target, Channel::Stream).await, Some(NextHop::Tunnel(..))));
     let next_hop = forwarder.connect_to_replica(&target, Channel::Datagrams).await;
@@ -184,7 +184,7 @@ async fn a_connection_by_name_stays_in_the_tunnel_after_a_lost_syn() {
     let address = listener.local_addr().unwrap();
     // These fill the accept queue, so the kernel drops the next SYN.
     let _queued = (TcpStream::connect(address).await.unwrap(), TcpStream::connect(address).await.unwrap());
-    let (_dataplane, forwarder) = forwarder_by_name(Reach::Via(NodeId(2)), Some(address)).await;
+    let (_dataplane, forwarder) = forwarder_by_name(BackendLocation::Remote(NodeId(2)), Some(address)).await;
     let target = target_at_port(address.port());
 
     let mut connecting = Box::pin(forwarder.connect_to_replica(&target, Channel::Stream));
@@ -196,7 +196,7 @@ async fn a_connection_by_name_stays_in_the_tunnel_after_a_lost_syn() {
 #[tokio::test]
 async fn a_closed_undeclared_port_is_not_reported_as_a_failure() {
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let (dataplane, forwarder) = forwarder_by_name(Reach::Here(closed), None).await;
+    let (dataplane, forwarder) = forwarder_by_name(BackendLocation::Local(closed), None).await;
     let undeclared = target_at_port(closed.port());
     let declared = ForwardTarget { port: None, ..target_at_port(0) };
     let refused = Observation::ConnectionByName(declared.service.clone(), ConnectResult::Refused);

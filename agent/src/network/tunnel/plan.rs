@@ -46,12 +46,12 @@ pub struct PeerPlan {
 impl DesiredTunnel {
     pub fn from_state(desired: &DesiredState) -> DesiredTunnel {
         let tables = &desired.tables;
-        let addresses = tables.neighbours.iter().map(|(node, mesh)| (*node, mesh.ip().to_canonical())).collect();
+        let addresses = tables.mesh_peers.iter().map(|(node, mesh)| (*node, mesh.ip().to_canonical())).collect();
         let Some(overlay) = &tables.overlay else { return DesiredTunnel { addresses, ..DesiredTunnel::default() } };
 
         let internal_ports = desired.replicas.iter().filter_map(|(id, replica)| {
             let is_internal = tables.services.get(&replica.service)?.endpoint.internal;
-            (is_internal && replica.duty != DesiredPhase::Once).then_some((*id, replica.port?))
+            (is_internal && replica.availability != DesiredPhase::Once).then_some((*id, replica.port?))
         });
 
         let mut backends = tables.services.values().flat_map(|upstream| &upstream.backends);

@@ -573,8 +573,8 @@ mod tests {
             projects: BTreeMap::new(),
             peers: [(NodeId(2), TunnelPeer { block: "10.225.0.0/16".parse().unwrap(), key })].into(),
         };
-        let neighbours = [(NodeId(2), "127.0.0.2:6881".parse().unwrap())].into();
-        let tables = Tables { overlay: Some(Arc::new(overlay)), neighbours, ..Tables::default() };
+        let mesh_peers = [(NodeId(2), "127.0.0.2:6881".parse().unwrap())].into();
+        let tables = Tables { overlay: Some(Arc::new(overlay)), mesh_peers, ..Tables::default() };
         let number = DesiredStateVersion { term: 1, count: 1 };
         handle.configure(&DesiredState { number, tables, ..DesiredState::default() });
 

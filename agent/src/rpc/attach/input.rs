@@ -120,7 +120,7 @@ fn accept(progress: &mut InputProgress, message: AttachInput) -> Result<Option<A
             Ok(Some(AttachInput::End))
         }
         AttachInput::Bytes { offset, bytes } => {
-            let gap = StreamError::Unexpected { got: "input after a gap", wanted: "the next input" };
+            let gap = StreamError::Unexpected { got: "input after a gap", expected: "the next input" };
             let duplicate_length = progress.bytes.checked_sub(offset).ok_or(gap)?;
             let rest = usize::try_from(duplicate_length)
                 .ok()

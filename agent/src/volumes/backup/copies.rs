@@ -176,9 +176,9 @@ impl Backups<'_> {
             let drill = match staged {
                 Ok((location, snapshot)) => {
                     copies.insert(volume.clone(), location);
-                    Drill { at, snapshot: Some((snapshot.id, snapshot.at)), took_ms, why: None }
+                    Drill { at, snapshot: Some((snapshot.id, snapshot.at)), took_ms, reason: None }
                 }
-                Err(reason) => Drill { at, snapshot: None, took_ms, why: Some(reason) },
+                Err(reason) => Drill { at, snapshot: None, took_ms, reason: Some(reason) },
             };
             drills.push((volume, drill));
         }
@@ -196,7 +196,7 @@ impl Backups<'_> {
         }
 
         for (volume, mut drill) in drills {
-            drill.why = drill.why.or_else(|| check_error.clone());
+            drill.reason = drill.reason.or_else(|| check_error.clone());
             self.report(BackupStep::Drilled { volume, drill }).await;
         }
         Ok(())

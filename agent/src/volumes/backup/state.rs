@@ -15,11 +15,11 @@ pub async fn create(access: Access, task: Task, mut stream: Stream) -> Result<()
     let disconnected = stream.closed();
     let work = async {
         let step = match run_create_job(access, task, &mut stream).await? {
-            Ok(Outcome::StateMade(backup)) => BackupStep::StateMade(backup),
-            Ok(other) => BackupStep::Failed { volume: None, why: unexpected_outcome(&other) },
-            Err(reason) => BackupStep::Failed { volume: None, why: reason },
+            Ok(Outcome::StateCreated(backup)) => BackupStep::StateCreated(backup),
+            Ok(other) => BackupStep::Failed { volume: None, reason: unexpected_outcome(&other) },
+            Err(reason) => BackupStep::Failed { volume: None, reason },
         };
-        stream.answer(&step).await
+        stream.respond(&step).await
     };
 
     tokio::select! {
@@ -67,7 +67,7 @@ pub async fn read(access: Access, id: String, mut stream: Stream) -> Result<(), 
         };
         match failure {
             None => stream.finish().await,
-            Some(reason) => stream.answer(&BackupStep::Failed { volume: None, why: reason }).await,
+            Some(reason) => stream.respond(&BackupStep::Failed { volume: None, reason }).await,
         }
     };
 

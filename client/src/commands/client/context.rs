@@ -89,10 +89,10 @@ async fn add(args: ContextAddArgs, output: &Output) -> Result<ExitCode, Failure>
 
     let origin = Origin::Context(name.clone());
     let target = ClusterTarget { origin, addresses: addresses.clone(), access: access.clone() };
-    let response = async { Session::open(target, None).await?.ask(&Request::Whoami).await }.await;
+    let response = async { Session::open(target, None).await?.request(&Request::Whoami).await }.await;
     let response = match response {
         // An unreachable server may come back. A wrong server or rejected credentials are permanent errors.
-        Err(failure) if failure.exit != Exit::Unreachable || failure.stranger => {
+        Err(failure) if failure.exit != Exit::Unreachable || failure.untrusted_peer => {
             return Err(failure.why(format!("the context `{name}` was not added")));
         }
         response => response,

@@ -69,7 +69,7 @@ pub async fn run(args: &UpdateArgs, global: &GlobalOptions, output: &Output) -> 
         return check(args, global, output).await;
     }
     // Scripts without `--check` and without `-y` get a usage error, whatever the state of the cluster.
-    if !output.yes && !output.can_ask {
+    if !output.yes && !output.is_interactive {
         return Err(Failure::input("confirmation is required to update the cluster")
             .fix("pass -y to confirm, or --check to only report the newest release"));
     }
@@ -109,7 +109,7 @@ async fn check(args: &UpdateArgs, global: &GlobalOptions, output: &Output) -> Re
 async fn versions(global: &GlobalOptions) -> Result<(Option<Update>, Vec<NodeStatus>), Failure> {
     let session = session(global).await?;
     let update = configured(&session).await?;
-    match session.ask(&Request::Nodes).await? {
+    match session.request(&Request::Nodes).await? {
         Response::Nodes { nodes } => Ok((update, nodes)),
         other => Err(unexpected(&other)),
     }
@@ -117,7 +117,7 @@ async fn versions(global: &GlobalOptions) -> Result<(Option<Update>, Vec<NodeSta
 
 /// The `[update]` settings of the cluster.
 pub async fn configured(session: &Session) -> Result<Option<Update>, Failure> {
-    match session.ask(&Request::UpdateSource).await? {
+    match session.request(&Request::UpdateSource).await? {
         Response::UpdateSource { update } => Ok(update),
         other => Err(unexpected(&other)),
     }

@@ -20,7 +20,7 @@ pub async fn run(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Fa
     }
 
     let client = env!("CARGO_PKG_VERSION");
-    let response = async { session(global).await?.ask(&Request::Whoami).await }.await;
+    let response = async { session(global).await?.request(&Request::Whoami).await }.await;
     let server = match &response {
         Ok(Response::Whoami { version, cluster, .. }) => Some((version.as_str(), cluster.as_str())),
         Ok(_) | Err(_) => None,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use orca_config::generate::{Draft, draft};
 use orca_model::id::Label;
-use orca_wire::message::client::{Answered, Ask, Conversation, Generate, Generated, Request, Response};
+use orca_wire::message::client::{Ask, AskResponse, Conversation, Generate, Generated, Request, Response};
 use serde::Serialize;
 
 use self::output as screen;
@@ -38,7 +38,7 @@ pub struct AskArgs {
 pub struct GenerateArgs {
     /// Description of the services to run
     #[arg(required = true)]
-    pub wanted: Vec<String>,
+    pub description: Vec<String>,
     /// Write the result to this file instead of standard output
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,
@@ -60,8 +60,8 @@ pub async fn ask(args: AskArgs, global: &GlobalOptions, output: &Output) -> Resu
 
     loop {
         let ask = Ask { question: question.clone(), before: before.clone(), without_model: args.no_model };
-        let response = match session.ask(&Request::Ask(Box::new(ask))).await? {
-            Response::Answered(response) => *response,
+        let response = match session.request(&Request::Ask(Box::new(ask))).await? {
+            Response::AskResponse(response) => *response,
             other => return Err(unexpected(&other)),
         };
         if output.json {
@@ -76,17 +76,17 @@ pub async fn ask(args: AskArgs, global: &GlobalOptions, output: &Output) -> Resu
         }
 
         // Only a model can handle follow-up questions.
-        let Answered { answer, prose: Some(prose), .. } = response else { return done() };
-        if !output.can_ask || !output.out_is_terminal || output.quiet {
+        let AskResponse { answer, explanation: Some(explanation), .. } = response else { return done() };
+        if !output.is_interactive || !output.out_is_terminal || output.quiet {
             return done();
         }
 
-        let claims: Vec<String> = prose.claims.iter().map(|claim| claim.text.clone()).collect();
+        let claims: Vec<String> = explanation.claims.iter().map(|claim| claim.text.clone()).collect();
         let mut turns = before.map(|before| before.turns).unwrap_or_default();
         turns.push((question, claims.join(" ")));
         before = Some(Conversation { answer, turns });
 
-        output.complain("\nask more, or press Enter to end: ");
+        output.print_to_stderr("\nask more, or press Enter to end: ");
         question = match read_line().await {
             Some(line) if !line.trim().is_empty() => line.trim().to_owned(),
             Some(_) | None => return done(),
@@ -103,7 +103,7 @@ async fn read_line() -> Option<String> {
 }
 
 pub async fn generate(args: GenerateArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let description = args.wanted.join(" ");
+    let description = args.description.join(" ");
     let path = args.file.as_deref();
     let project = match &args.project {
         Some(project) => project.clone(),
@@ -116,8 +116,8 @@ pub async fn generate(args: GenerateArgs, global: &GlobalOptions, output: &Outpu
         (false, Err(failure)) if failure.exit == Exit::Unreachable => generate_from_templates(&description, &project)?,
         (false, Err(failure)) => return Err(failure),
         (false, Ok(session)) => {
-            let generate = Generate { wanted: description, project, without_model: false };
-            match session.ask(&Request::Generate(generate)).await? {
+            let generate = Generate { description, project, without_model: false };
+            match session.request(&Request::Generate(generate)).await? {
                 Response::Generated(generated) => generated,
                 other => return Err(unexpected(&other)),
             }

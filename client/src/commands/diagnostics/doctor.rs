@@ -102,7 +102,7 @@ async fn cluster(global: &GlobalOptions, environment: &ClientEnvironment) -> (Ve
         let target = chosen(global, environment)?;
         let origin = target.origin.clone();
         let session = Session::open(target, global.timeout).await?;
-        match session.ask(&Request::Whoami).await? {
+        match session.request(&Request::Whoami).await? {
             Response::Whoami { cluster, role, version, .. } => {
                 let elapsed_ms = started.elapsed().as_millis();
                 let role = format!("{role:?}").to_lowercase();
@@ -130,7 +130,7 @@ async fn cluster(global: &GlobalOptions, environment: &ClientEnvironment) -> (Ve
         findings.push(Finding::bad("version", text, "update the older one"));
     }
 
-    let server = match session.ask(&Request::Doctor).await {
+    let server = match session.request(&Request::Doctor).await {
         Ok(Response::Doctor { findings }) => findings,
         Ok(other) => vec![Finding::bad("server", unexpected(&other).to_string(), "update the older one")],
         Err(failure) => vec![Finding::bad("server", failure.message.clone(), failure.fix.join("; "))],

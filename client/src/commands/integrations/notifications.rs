@@ -27,7 +27,7 @@ pub async fn run(command: Notifications, global: &GlobalOptions, output: &Output
         receivers: Vec<Finding>,
     }
     let Notifications::Test = command;
-    let receivers = match session(global).await?.ask(&Request::TestNotify).await? {
+    let receivers = match session(global).await?.request(&Request::TestNotify).await? {
         Response::Doctor { findings } => findings,
         other => return Err(unexpected(&other)),
     };

@@ -112,7 +112,7 @@ pub async fn run(command: Webhooks, global: &GlobalOptions, output: &Output) -> 
         Webhooks::Rm(args) => {
             let session = session(global).await?;
             output.confirm(&format!("Remove webhook {}?", args.webhook))?;
-            let response = session.ask(&Request::RemoveWebhook { webhook: args.webhook.clone() }).await?;
+            let response = session.request(&Request::RemoveWebhook { webhook: args.webhook.clone() }).await?;
             changed(output, response, &format!("Removed {}", args.webhook))
         }
         Webhooks::Test(args) => test(&session(global).await?, output, args).await,
@@ -144,7 +144,7 @@ async fn add(
     let role = Some(role.into());
     let webhook = NewWebhook { repo, service_name, branch, secret, infra, path, credential, role, previews };
 
-    let (id, name, url, secret) = match session.ask(&Request::AddWebhook(Box::new(webhook))).await? {
+    let (id, name, url, secret) = match session.request(&Request::AddWebhook(Box::new(webhook))).await? {
         Response::Webhook { id, name, url, secret } => (id, name, url, secret),
         other => return Err(unexpected(&other)),
     };
@@ -169,7 +169,7 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
     struct WebhookList {
         webhooks: Vec<WebhookInfo>,
     }
-    let webhooks = match session.ask(&Request::ListWebhooks).await? {
+    let webhooks = match session.request(&Request::ListWebhooks).await? {
         Response::Webhooks { webhooks } => webhooks,
         other => return Err(unexpected(&other)),
     };
@@ -190,7 +190,7 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
 fn rows(screen: &Screen, webhooks: &[WebhookInfo]) -> Vec<Text> {
     let rows = webhooks.iter().map(|webhook| {
         let last = match &webhook.last {
-            _ if webhook.is_underway() => Text::of(TextStyle::Cyan, "a push is being deployed"),
+            _ if webhook.is_deploying() => Text::of(TextStyle::Cyan, "a push is being deployed"),
             None => Text::of(TextStyle::Dim, "no push yet"),
             Some(last) => {
                 let style = if last.ending == PushOutcome::Failed { TextStyle::Red } else { TextStyle::Plain };
@@ -201,7 +201,7 @@ fn rows(screen: &Screen, webhooks: &[WebhookInfo]) -> Vec<Text> {
             Text::plain(webhook.name.clone()),
             Text::of(TextStyle::Dim, webhook.id.to_string()),
             Text::plain(format!("{} {}", webhook.repo, webhook.branch)),
-            Text::plain(webhook.does()),
+            Text::plain(webhook.describe_action()),
             last,
         ]
     });
@@ -212,20 +212,21 @@ async fn test(session: &Session, output: &Output, args: WebhookTestArgs) -> Resu
     #[derive(Serialize)]
     struct WebhookTestOutput {
         commit: Option<Commit>,
-        would: Vec<String>,
+        #[serde(rename = "would")]
+        planned_changes: Vec<String>,
     }
     let WebhookTestArgs { webhook, deploy } = args;
-    let (commit, would) = match session.ask(&Request::TestWebhook { webhook, deploy }).await? {
-        Response::WebhookTested { commit, would } => (commit, would),
+    let (commit, planned_changes) = match session.request(&Request::TestWebhook { webhook, deploy }).await? {
+        Response::WebhookTested { commit, planned_changes } => (commit, planned_changes),
         other => return Err(unexpected(&other)),
     };
     if output.json {
-        output.object("test", &WebhookTestOutput { commit, would });
+        output.object("test", &WebhookTestOutput { commit, planned_changes });
         return done();
     }
     if let Some(commit) = &commit {
         output.print(&format!("{} by {}: {}\n", commit.short(), commit.author, commit.subject));
     }
-    would.iter().for_each(|line| output.print(&format!("  {line}\n")));
+    planned_changes.iter().for_each(|line| output.print(&format!("  {line}\n")));
     done()
 }

@@ -112,7 +112,7 @@ pub async fn run(
         plans = plan_hosts(&hosts, view.as_ref(), &payloads, &args);
     }
     let is_new = plans.iter().any(|plan| plan.membership == Membership::Bootstrap);
-    if is_new && settings.is_none() && output.can_ask && !output.yes {
+    if is_new && settings.is_none() && output.is_interactive && !output.yes {
         settings = acme::prompt(output);
     }
     for (host, plan) in hosts.iter().zip(&plans) {
@@ -147,7 +147,7 @@ async fn connect(args: &NodeAddArgs, output: &Output) -> Result<(Vec<Host>, Vec<
     for destination in &args.hosts {
         show_progress(output, destination, "check the host");
         let connected = async {
-            let ssh = Ssh::connect(destination, args, output.can_ask).await?;
+            let ssh = Ssh::connect(destination, args, output.is_interactive).await?;
             let facts = inspect(&ssh, destination).await?;
             Ok::<_, Failure>((ssh, facts))
         };
@@ -214,7 +214,7 @@ fn offer(
     }
     match output.confirm(&format!("{step} on {}?", names.join(", "))) {
         Ok(()) => Ok(true),
-        Err(_) if output.can_ask => Ok(false),
+        Err(_) if output.is_interactive => Ok(false),
         Err(failure) => Err(failure),
     }
 }
@@ -445,8 +445,8 @@ fn show_plan(hosts: &[Host], plans: &[HostPlan], cluster: Option<&ClusterView>, 
 
     if is_dry_run {
         output.print(&text);
-    } else if (output.can_ask && !output.yes) || (!output.quiet && !output.json) {
-        output.complain(&text);
+    } else if (output.is_interactive && !output.yes) || (!output.quiet && !output.json) {
+        output.print_to_stderr(&text);
     }
 }
 

@@ -72,7 +72,7 @@ async fn status(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Fai
         nodes: Vec<NodeForwarding<'a>>,
     }
 
-    let nodes = match session(global).await?.ask(&Request::Nodes).await? {
+    let nodes = match session(global).await?.request(&Request::Nodes).await? {
         Response::Nodes { nodes } => nodes,
         other => return Err(unexpected(&other)),
     };
@@ -146,8 +146,8 @@ async fn set_ebpf(
     let (node, description) = match node {
         Some(node) => {
             let description =
-                match session(global).await?.ask(&Request::TurnDataPlane { node: node.clone(), on }).await? {
-                    Response::DataPlane { how: description } => description,
+                match session(global).await?.request(&Request::SetDataPlane { node: node.clone(), on }).await? {
+                    Response::DataPlane { description } => description,
                     other => return Err(unexpected(&other)),
                 };
             (node, description)

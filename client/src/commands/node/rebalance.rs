@@ -56,7 +56,7 @@ pub async fn run(args: &RebalanceArgs, global: &GlobalOptions, output: &Output) 
         return wait(&session, global, output, earlier.iter().map(|entry| entry.replica).collect()).await;
     }
 
-    let plan = match session.ask(&Request::PlanRebalance).await? {
+    let plan = match session.request(&Request::PlanRebalance).await? {
         Response::RebalancePlan(plan) => plan,
         other => return Err(unexpected(&other)),
     };
@@ -73,7 +73,7 @@ pub async fn run(args: &RebalanceArgs, global: &GlobalOptions, output: &Output) 
     }
     let replicas = count(plan.moves.len() as u64, "replica");
     output.confirm(&format!("Move {replicas}? Each is drained when its replacement is ready"))?;
-    match session.ask(&Request::Rebalance { targets: plan.targets() }).await? {
+    match session.request(&Request::Rebalance { targets: plan.targets() }).await? {
         Response::Done { .. } => {}
         other => return Err(unexpected(&other)),
     }
@@ -84,7 +84,7 @@ pub async fn run(args: &RebalanceArgs, global: &GlobalOptions, output: &Output) 
 }
 
 async fn moves(session: &Session) -> Result<Vec<MoveStatus>, Failure> {
-    match session.ask(&Request::Moves).await? {
+    match session.request(&Request::Moves).await? {
         Response::Moves { moves } => Ok(moves),
         other => Err(unexpected(&other)),
     }
@@ -148,7 +148,7 @@ async fn follow(session: &Session, output: &Output, replicas: &[ReplicaId]) -> R
             }
             // The next leader continues the moves.
             Err(failure) if failure.is_transient() => {
-                session.start_over();
+                session.reset_failover();
                 if !std::mem::replace(&mut is_unreachable, true) {
                     output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; retrying")));
                 }

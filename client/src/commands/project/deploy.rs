@@ -147,7 +147,8 @@ struct PlanOutput<'a> {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     unlisted: &'a BTreeSet<ServiceName>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    taken_away: &'a BTreeMap<ServiceName, BTreeSet<Allowance>>,
+    #[serde(rename = "taken_away")]
+    revoked_host_access: &'a BTreeMap<ServiceName, BTreeSet<Allowance>>,
     /// Hosts whose certificate clients will not trust.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     untrusted: &'a BTreeMap<String, Untrusted>,
@@ -207,7 +208,7 @@ async fn show_plan(
     builds.show(output);
     files.variables().into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
     show_notices(output, &outcome);
-    if let Some(text) = screen::taken_away(&outcome.taken_away) {
+    if let Some(text) = screen::revoked_host_access(&outcome.revoked_host_access) {
         output.notice(&Text::of(TextStyle::Yellow, text));
     }
 
@@ -268,7 +269,7 @@ pub async fn deploy(
         files.variables().into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
     }
     show_notices(output, &outcome);
-    if let Some(text) = screen::taken_away(&outcome.taken_away) {
+    if let Some(text) = screen::revoked_host_access(&outcome.revoked_host_access) {
         output.confirm(&format!("{text}. Continue?"))?;
     }
 
@@ -371,7 +372,7 @@ pub fn containers(projects: &[Project]) -> Vec<ServiceName> {
 pub async fn nodes(session: &Session, timeout: Duration) -> Result<Vec<NodeStatus>, Failure> {
     let deadline = Instant::now() + timeout;
     loop {
-        let nodes = match session.ask(&Request::Nodes).await? {
+        let nodes = match session.request(&Request::Nodes).await? {
             Response::Nodes { nodes } => nodes,
             other => return Err(unexpected(&other)),
         };
@@ -386,7 +387,7 @@ pub async fn nodes(session: &Session, timeout: Duration) -> Result<Vec<NodeStatu
 fn has_reported(node: &NodeStatus) -> bool {
     match node.condition {
         NodeCondition::Dead => true,
-        NodeCondition::Unheard | NodeCondition::Unknown => false,
+        NodeCondition::NotReported | NodeCondition::Unknown => false,
         NodeCondition::Alive | NodeCondition::Suspect => {
             node.facts.as_ref().is_some_and(|facts| facts.containers != Engine::Unknown)
         }
@@ -511,13 +512,13 @@ impl DeployTarget {
         };
 
         for request in requests {
-            match session.ask(&request).await {
+            match session.request(&request).await {
                 Ok(Response::Planned { generation, outcome }) => {
                     index = index.max(generation);
                     combined.services.extend(outcome.services);
                     combined.settings = outcome.settings;
                     combined.unlisted.extend(outcome.unlisted);
-                    combined.taken_away.extend(outcome.taken_away);
+                    combined.revoked_host_access.extend(outcome.revoked_host_access);
                     combined.untrusted.extend(outcome.untrusted);
                     combined.unplaced.extend(outcome.unplaced);
                     // Each project's plan repeats the warnings about the settings.
@@ -526,11 +527,11 @@ impl DeployTarget {
                 }
                 Ok(Response::Unchanged { generation }) => index = index.max(generation),
                 Ok(other) => return Err(unexpected(&other)),
-                Err(failure) if failure.unfit.is_empty() => return Err(failure),
+                Err(failure) if failure.conflicts.is_empty() => return Err(failure),
                 // Continue with the other projects, so that all failures are reported together.
                 Err(failure) => {
                     if let Some(first) = &mut conflict {
-                        first.unfit.extend(failure.unfit.iter().cloned());
+                        first.conflicts.extend(failure.conflicts.iter().cloned());
                     } else {
                         conflict = Some(failure);
                     }
@@ -551,7 +552,7 @@ impl DeployTarget {
         };
 
         for request in requests {
-            match session.ask(&request).await? {
+            match session.request(&request).await? {
                 Response::Deployed { generation, outcome } => {
                     latest = latest.max(generation);
                     services.extend(outcome.services);
@@ -574,7 +575,7 @@ async fn upload_modules(session: &Session, output: &Output, files: &ProjectFiles
     }
 
     let digests: Vec<String> = files.modules.keys().cloned().collect();
-    let missing = match session.ask(&Request::MissingModules { digests }).await? {
+    let missing = match session.request(&Request::MissingModules { digests }).await? {
         Response::MissingModules { digests } => digests,
         other => return Err(unexpected(&other)),
     };
@@ -585,7 +586,7 @@ async fn upload_modules(session: &Session, output: &Output, files: &ProjectFiles
         let mut stream = session.stream(&Request::PutModule { digest: digest.clone(), size }).await?;
         stream.send_bytes(bytes).await.map_err(|error| session.broken(&error))?;
         stream.finish().await.map_err(|error| session.broken(&error))?;
-        session.answer(&mut stream).await?;
+        session.read_response(&mut stream).await?;
 
         let text = format!("uploaded module {}, {}", &digest[..12.min(digest.len())], crate::output::megabytes(size));
         output.notice(&Text::of(TextStyle::Dim, format!("  {text}")));
@@ -595,7 +596,7 @@ async fn upload_modules(session: &Session, output: &Output, files: &ProjectFiles
 
 fn print_plan(output: &Output, index: Generation, outcome: &PutOutcome, files: &ProjectFiles) {
     if output.json {
-        let PutOutcome { services, settings, unlisted, taken_away, untrusted, unplaced, warnings } = outcome;
+        let PutOutcome { services, settings, unlisted, revoked_host_access, untrusted, unplaced, warnings } = outcome;
         let changes = outcome.changes_anything();
         let schedules = next_runs(outcome, files);
         let planned = PlanOutput {
@@ -605,7 +606,7 @@ fn print_plan(output: &Output, index: Generation, outcome: &PutOutcome, files: &
             settings,
             schedules,
             unlisted,
-            taken_away,
+            revoked_host_access,
             untrusted,
             unplaced,
             warnings,

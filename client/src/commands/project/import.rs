@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use orca_compose::{Imported, Note, Weight};
+use orca_compose::{Imported, Note, NoteSeverity};
 use orca_model::human::count;
 use serde::Serialize;
 
@@ -100,7 +100,7 @@ pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Fai
     if to_stdout {
         // The file alone goes to standard output.
         let text: String = lines.iter().map(|line| line.render(colour) + "\n").collect();
-        output.complain(&text);
+        output.print_to_stderr(&text);
     } else {
         output.lines(&lines);
     }
@@ -215,13 +215,13 @@ fn next_commands(args: &ImportComposeArgs, target: &Path, imported: &Imported) -
 /// Renders the notes by weight. Notes with the same text are listed once, with all their locations.
 pub(super) fn notes(notes: &[Note], width: usize) -> Vec<Text> {
     let mut lines = Vec::new();
-    for (weight, title, style) in [
-        (Weight::ToDo, "To do", TextStyle::Yellow),
-        (Weight::Changed, "Different in Orca", TextStyle::Cyan),
-        (Weight::NotNeeded, "Not needed", TextStyle::Dim),
+    for (severity, title, style) in [
+        (NoteSeverity::ToDo, "To do", TextStyle::Yellow),
+        (NoteSeverity::Changed, "Different in Orca", TextStyle::Cyan),
+        (NoteSeverity::NotNeeded, "Not needed", TextStyle::Dim),
     ] {
         let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
-        for note in notes.iter().filter(|note| note.weight == weight) {
+        for note in notes.iter().filter(|note| note.severity == severity) {
             let location = format!("{} ({}:{})", note.key, note.file, note.line);
             match groups.iter_mut().find(|(text, _)| *text == note.text) {
                 Some((_, locations)) => locations.push(location),

@@ -118,10 +118,10 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
     };
 
     let params = PreviewParams { from, name, lifetime: ttl, images, schedules };
-    let request = Request::PutPreview(PreviewRequest { wish: params, secrets, inherit, with_data });
+    let request = Request::PutPreview(PreviewRequest { params, secrets, inherit, with_data });
     let response = match with_data {
         true => Box::pin(put_with_data(&session, &request, global, output)).await?,
-        false => session.ask(&request).await?,
+        false => session.request(&request).await?,
     };
     let (index, preview, outcome, notes, inherited) = match response {
         Response::Previewed { generation, preview, outcome, notes, inherited_secrets } => {
@@ -183,7 +183,7 @@ async fn put_with_data(
 }
 
 async fn previews(session: &Session) -> Result<Vec<PreviewInfo>, Failure> {
-    match session.ask(&Request::Previews).await? {
+    match session.request(&Request::Previews).await? {
         Response::Previews { previews } => Ok(previews),
         other => Err(unexpected(&other)),
     }
@@ -232,7 +232,7 @@ async fn remove(args: EnvRmArgs, global: &GlobalOptions, output: &Output) -> Res
     let status = session.status(None).await?;
     let services = status.services.iter().filter(|service| service.name.project == project);
     let awaited = services.map(|service| (service.name.clone(), Awaited::Removed)).collect();
-    let index = match session.ask(&Request::RemovePreview { project }).await? {
+    let index = match session.request(&Request::RemovePreview { project }).await? {
         Response::Done { generation } | Response::Unchanged { generation } => generation,
         other => return Err(unexpected(&other)),
     };

@@ -61,7 +61,7 @@ pub async fn run(command: Option<Certs>, global: &GlobalOptions, output: &Output
 }
 
 async fn fetch(session: &Session) -> Result<Vec<CertificateStatus>, Failure> {
-    match session.ask(&Request::Certificates).await? {
+    match session.request(&Request::Certificates).await? {
         Response::Certificates { certificates, .. } => Ok(certificates),
         other => Err(unexpected(&other)),
     }
@@ -70,12 +70,12 @@ async fn fetch(session: &Session) -> Result<Vec<CertificateStatus>, Failure> {
 async fn retry(session: &Session, host: Option<String>, output: &Output) -> Result<ExitCode, Failure> {
     let request = Request::RetryCertificates { host: host.clone() };
     if output.json {
-        let response = session.ask(&request).await?;
+        let response = session.request(&request).await?;
         return changed(output, response, "");
     }
 
     let before = fetch(session).await?;
-    match session.ask(&request).await? {
+    match session.request(&request).await? {
         Response::Done { .. } | Response::Unchanged { .. } => {}
         other => return Err(unexpected(&other)),
     }
@@ -230,7 +230,7 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
         installed: Option<&'a Path>,
     }
 
-    let authority = match session.ask(&Request::Certificates).await? {
+    let authority = match session.request(&Request::Certificates).await? {
         Response::Certificates { api_authority, .. } if args.api => api_authority,
         Response::Certificates { authority, .. } => authority,
         other => return Err(unexpected(&other)),
@@ -245,7 +245,7 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
         return done();
     }
 
-    let cluster = match session.ask(&Request::Whoami).await? {
+    let cluster = match session.request(&Request::Whoami).await? {
         Response::Whoami { cluster, .. } => cluster,
         other => return Err(unexpected(&other)),
     };

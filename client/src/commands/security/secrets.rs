@@ -141,7 +141,7 @@ pub async fn run(command: Secrets, global: &GlobalOptions, output: &Output) -> R
                 return Box::pin(set_and_restart(&name, &request, global, output)).await;
             }
             let session = session(global).await?;
-            changed(output, session.ask(&request).await?, &summary(&[name]))
+            changed(output, session.request(&request).await?, &summary(&[name]))
         }
         Secrets::Generate(args) => generate(&args, global, output).await,
         Secrets::Import(SecretImportArgs { file, scope }) => {
@@ -150,7 +150,7 @@ pub async fn run(command: Secrets, global: &GlobalOptions, output: &Output) -> R
             let names: Vec<SecretName> = secrets.iter().map(|(name, _)| name.clone()).collect();
             let secrets =
                 secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
-            changed(output, session.ask(&Request::SetSecrets { secrets }).await?, &summary(&names))
+            changed(output, session.request(&Request::SetSecrets { secrets }).await?, &summary(&names))
         }
         Secrets::List(ProjectArgs { project }) => list(&session(global).await?, output, project).await,
         Secrets::Rm(SecretRmArgs { name, scope }) => {
@@ -161,7 +161,7 @@ pub async fn run(command: Secrets, global: &GlobalOptions, output: &Output) -> R
             output.confirm(&format!("Remove secret {name}?"))?;
             changed(
                 output,
-                session.ask(&Request::RemoveSecret { name: name.clone() }).await?,
+                session.request(&Request::RemoveSecret { name: name.clone() }).await?,
                 &format!("Removed {name}"),
             )
         }
@@ -218,7 +218,7 @@ async fn generate(args: &SecretGenerateArgs, global: &GlobalOptions, output: &Ou
     let (secrets, kept) = generation.values(&stored, moment::now())?;
     let generated: Vec<SecretName> = secrets.iter().map(|secret| secret.name.clone()).collect();
     if !secrets.is_empty() {
-        match session.ask(&Request::SetSecrets { secrets }).await? {
+        match session.request(&Request::SetSecrets { secrets }).await? {
             Response::Done { .. } | Response::Unchanged { .. } => {}
             other => return Err(unexpected(&other)),
         }
@@ -264,7 +264,7 @@ async fn rotate(session: &Session, output: &Output, project: Option<Label>) -> R
     for project in scopes {
         let scope =
             project.as_ref().map_or_else(|| "global secrets".to_owned(), |project| format!("project {project}"));
-        last_response = Some(session.ask(&Request::RotateSecrets { project }).await.map_err(|failure| {
+        last_response = Some(session.request(&Request::RotateSecrets { project }).await.map_err(|failure| {
             let failure = failure.why(format!("re-encryption failed for {scope}"));
             if rotated.is_empty() {
                 failure
@@ -281,7 +281,7 @@ async fn rotate(session: &Session, output: &Output, project: Option<Label>) -> R
 
 /// The scopes that the caller may change. Each is a project, or `None` for the global secrets.
 async fn scopes(session: &Session) -> Result<BTreeSet<Option<Label>>, Failure> {
-    let own_project = match session.ask(&Request::Whoami).await? {
+    let own_project = match session.request(&Request::Whoami).await? {
         Response::Whoami { project, .. } => project,
         other => return Err(unexpected(&other)),
     };
@@ -341,7 +341,7 @@ async fn set_and_restart(
             .fix("set the secret without --restart, then run `orca restart SERVICE`")
     })?;
 
-    let response = session.ask(request).await?;
+    let response = session.request(request).await?;
     let status = session.status(None).await.map_err(|failure| {
         failure.why(format!("{name} was set, but no service was restarted")).fix("run the command again")
     })?;
@@ -385,7 +385,7 @@ async fn check_removable(session: &Session, name: &SecretName) -> Result<(), Fai
 }
 
 async fn list_secrets(session: &Session, project: Option<Label>) -> Result<Vec<SecretInfo>, Failure> {
-    match session.ask(&Request::ListSecrets { project }).await? {
+    match session.request(&Request::ListSecrets { project }).await? {
         Response::Secrets { secrets, settings_secrets } => Ok([secrets, settings_secrets].concat()),
         other => Err(unexpected(&other)),
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use orca_model::human::age;
 use orca_model::id::Label;
-use orca_model::secret::{TokenId, shown_name};
+use orca_model::secret::{TokenId, display_token_name};
 use orca_model::state::Role;
 use orca_model::time::Timestamp;
 use orca_wire::message::client::{CreateToken, Request, Response, TokenInfo};
@@ -74,21 +74,21 @@ pub async fn run(command: Tokens, global: &GlobalOptions, output: &Output) -> Re
             let (name, role) = name.zip(role).expect("clap requires both without --join");
             let expires = expires.map(|span| moment::now() + span);
             let request = CreateToken { name, role: role.into(), project, expires };
-            match session.ask(&Request::CreateToken(request)).await? {
+            match session.request(&Request::CreateToken(request)).await? {
                 Response::Token { id, text } => print_token(output, &id, &text),
                 other => Err(unexpected(&other)),
             }
         }
-        Tokens::List => match session.ask(&Request::ListTokens).await? {
+        Tokens::List => match session.request(&Request::ListTokens).await? {
             Response::Tokens { tokens } => list(output, tokens),
             other => Err(unexpected(&other)),
         },
         Tokens::Revoke(args) => {
-            let id = match session.ask(&Request::ListTokens).await? {
+            let id = match session.request(&Request::ListTokens).await? {
                 Response::Tokens { tokens } => find(&tokens, &args.id)?,
                 other => return Err(unexpected(&other)),
             };
-            let response = session.ask(&Request::RevokeToken { id: id.clone() }).await?;
+            let response = session.request(&Request::RevokeToken { id: id.clone() }).await?;
             changed(output, response, &format!("Revoked {id}"))
         }
     }
@@ -126,7 +126,7 @@ async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Res
         expires: Timestamp,
     }
 
-    let servers = match session.ask(&Request::Whoami).await? {
+    let servers = match session.request(&Request::Whoami).await? {
         Response::Whoami { servers, .. } => servers,
         other => return Err(unexpected(&other)),
     };
@@ -136,7 +136,7 @@ async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Res
 
     let role = node_role(args.as_server, args.agent);
     let expires = moment::now() + args.ttl;
-    let (id, text) = match session.ask(&Request::CreateJoinToken { role, expires }).await? {
+    let (id, text) = match session.request(&Request::CreateJoinToken { role, expires }).await? {
         Response::Token { id, text } => (id, text),
         other => return Err(unexpected(&other)),
     };
@@ -220,7 +220,7 @@ fn rows(screen: &Screen, tokens: &[TokenInfo]) -> Vec<Text> {
         };
         vec![
             Text::plain(token.id.to_string()),
-            Text::plain(shown_name(&token.name, token.id.as_str())),
+            Text::plain(display_token_name(&token.name, token.id.as_str())),
             Text::plain(role),
             Text::plain(project),
             Text::of(TextStyle::Dim, format!("created {} ago", screen.ago(token.created))),

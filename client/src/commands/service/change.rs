@@ -112,7 +112,7 @@ impl Change<'_> {
 
         for name in names {
             let request = request(name.clone());
-            let (index, revision) = match session.ask(&request).await {
+            let (index, revision) = match session.request(&request).await {
                 Ok(Response::Unchanged { generation }) => {
                     latest_generation = latest_generation.max(generation);
                     // An earlier command, which may have timed out, made the same change.
@@ -192,7 +192,7 @@ async fn change(
     request: impl Fn(ServiceName) -> Request,
 ) -> Result<ExitCode, Failure> {
     let session = waiting_session(global).await?;
-    let target = session.aim(service).await?;
+    let target = session.resolve_target(service).await?;
     if let CommandTarget::Project(project, names) = &target {
         let names: Vec<&str> = names.iter().map(|name| name.service.as_str()).collect();
         output.notice(&Text::plain(format!(
@@ -270,7 +270,7 @@ pub async fn rollback(args: RollbackArgs, global: &GlobalOptions, output: &Outpu
 pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let RmArgs { service, removal: RemovalOptions { volumes, wait, dry_run } } = args;
     let session = waiting_session(global).await?;
-    let target = session.aim(&service).await?;
+    let target = session.resolve_target(&service).await?;
     let names = target.services();
     let status = match &target {
         CommandTarget::Service(name, _) => session.status(Some(name.clone())).await?,

@@ -46,7 +46,7 @@ pub async fn run(args: ExecArgs, global: &GlobalOptions) -> Result<ExitCode, Fai
 
     let mut stream = session.stream(&Request::Exec(request)).await?;
     // An interactive command may be idle for as long as its user is.
-    stream.may_rest();
+    stream.allow_long_pauses();
 
     let raw_mode = match size {
         Some(_) => Some(

@@ -149,14 +149,14 @@ async fn request_attempt(
     attach: bool,
     input: Option<InputMode>,
 ) -> Result<u64, Failure> {
-    match session.ask(&Request::RunOnce { service: service.clone(), command, attach, input }).await? {
-        Response::Asked { attempt, .. } => Ok(attempt),
+    match session.request(&Request::RunOnce { service: service.clone(), command, attach, input }).await? {
+        Response::AttemptRequested { attempt, .. } => Ok(attempt),
         other => Err(unexpected(&other)),
     }
 }
 
 async fn attempts(session: &Session, service: &ServiceName) -> Result<ServiceAttempts, Failure> {
-    match session.ask(&Request::Attempts { service: Some(service.clone()) }).await? {
+    match session.request(&Request::Attempts { service: Some(service.clone()) }).await? {
         Response::Attempts { mut services } if services.len() == 1 => Ok(services.remove(0)),
         other => Err(unexpected(&other)),
     }
@@ -168,7 +168,7 @@ async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failu
         jobs: Vec<ServiceAttempts>,
     }
     let session = session(global).await?;
-    let mut jobs = match session.ask(&Request::Attempts { service: None }).await? {
+    let mut jobs = match session.request(&Request::Attempts { service: None }).await? {
         Response::Attempts { services } => services,
         other => return Err(unexpected(&other)),
     };

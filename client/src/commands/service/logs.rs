@@ -108,7 +108,7 @@ pub async fn logs(args: LogsArgs, global: &GlobalOptions, output: &Output) -> Re
         Some(Tail::All) => None,
         None => (follow && since.is_none()).then_some(TAIL_FOLLOWING),
     };
-    let (service, named_replica) = match session.aim(&service).await? {
+    let (service, named_replica) = match session.resolve_target(&service).await? {
         CommandTarget::Service(service, named_replica) => (service, named_replica),
         CommandTarget::Project(_, services) => {
             let query = |service| LogsQuery { service, replica, since, tail, follow, grep: grep.clone() };
@@ -280,7 +280,7 @@ pub async fn events(args: EventsArgs, global: &GlobalOptions, output: &Output) -
     let session = session(global).await?;
 
     let (service, project) = match service {
-        Some(service) => match session.aim(&service).await? {
+        Some(service) => match session.resolve_target(&service).await? {
             CommandTarget::Service(service, _) => (Some(service), project),
             CommandTarget::Project(named_project, _) => (None, Some(named_project)),
         },

@@ -41,8 +41,8 @@ pub async fn run(command: Maintenance, global: &GlobalOptions, output: &Output) 
         Maintenance::Off(args) => (args, false),
     };
     let session = waiting_session(global).await?;
-    for service in session.aim(&args.service).await?.services() {
-        let index = match session.ask(&Request::SetMaintenance { service: service.clone(), enabled }).await? {
+    for service in session.resolve_target(&args.service).await?.services() {
+        let index = match session.request(&Request::SetMaintenance { service: service.clone(), enabled }).await? {
             Response::Done { generation } | Response::Unchanged { generation } => generation,
             other => return Err(unexpected(&other)),
         };

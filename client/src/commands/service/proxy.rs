@@ -109,7 +109,7 @@ pub async fn run(args: ProxyArgs, global: &GlobalOptions, output: &Output) -> Re
 /// Relays one connection until the service closes it or the client disconnects.
 async fn relay(session: Arc<Session>, client: TcpStream, target: Connect) -> Result<(), Failure> {
     let mut stream = session.stream(&Request::Connect(target)).await?;
-    stream.may_rest();
+    stream.allow_long_pauses();
     let Stream { mut sender, receiver } = stream;
     let mut responses = ResponseStream::new(receiver);
     let (mut reader, mut writer) = client.into_split();

@@ -23,7 +23,7 @@ pub(super) async fn show(session: &Session, output: &Output, name: &ServiceName)
 
 /// `None` for a service without writable mounts.
 async fn plan_warnings(session: &Session, name: &ServiceName) -> Option<Vec<String>> {
-    let Ok(Response::Spec { spec, .. }) = session.ask(&Request::Spec { service: name.clone() }).await else {
+    let Ok(Response::Spec { spec, .. }) = session.request(&Request::Spec { service: name.clone() }).await else {
         return None;
     };
     spec.data_mounts().next()?;
@@ -39,7 +39,7 @@ async fn plan_warnings(session: &Session, name: &ServiceName) -> Option<Vec<Stri
         allow_empty_volumes: false,
         omitted: None,
     };
-    let Ok(Response::Planned { outcome, .. }) = session.ask(&Request::Plan(deploy)).await else { return None };
+    let Ok(Response::Planned { outcome, .. }) = session.request(&Request::Plan(deploy)).await else { return None };
 
     Some(outcome.warnings)
 }

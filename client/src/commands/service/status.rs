@@ -73,7 +73,7 @@ pub async fn status(args: StatusArgs, global: &GlobalOptions, output: &Output) -
 
 async fn resolve_view(session: &Session, arg: Option<&ServiceArg>) -> Result<View, Failure> {
     match arg {
-        Some(arg) => Ok(match session.aim(arg).await? {
+        Some(arg) => Ok(match session.resolve_target(arg).await? {
             CommandTarget::Service(name, _) => View::Service(name),
             CommandTarget::Project(project, _) => View::Project(project),
         }),
@@ -153,7 +153,7 @@ async fn follow(
     loop {
         let snapshot = tokio::select! {
             snapshot = StatusSnapshot::fetch(session, view) => snapshot,
-            () = signals.told() => return Ok(stopped(output)),
+            () = signals.recv() => return Ok(stopped(output)),
         };
         let snapshot = match snapshot {
             Ok(snapshot) => snapshot,
@@ -162,7 +162,7 @@ async fn follow(
                 output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; trying again")));
                 tokio::select! {
                     () = sleep(POLL_INTERVAL) => continue,
-                    () = signals.told() => return Ok(stopped(output)),
+                    () = signals.recv() => return Ok(stopped(output)),
                 }
             }
             Err(failure) => return Err(failure),
@@ -184,7 +184,7 @@ async fn follow(
 
         tokio::select! {
             () = sleep(POLL_INTERVAL) => {}
-            () = signals.told() => return Ok(stopped(output)),
+            () = signals.recv() => return Ok(stopped(output)),
         }
     }
 }
@@ -194,8 +194,8 @@ fn significant_state(status: &Status) -> Vec<String> {
     let nodes = status.nodes.iter().map(|node| format!("{} {:?}", node.name, node.condition));
     let services = status.services.iter().map(|service| {
         let cause = service.why.as_ref().map_or("", |diagnosis| &diagnosis.cause);
-        let ServiceStatus { name, state, ready, wanted, revision, .. } = service;
-        format!("{name} {state:?} {ready}/{wanted} {revision} {cause}")
+        let ServiceStatus { name, state, ready, desired_replicas, revision, .. } = service;
+        format!("{name} {state:?} {ready}/{desired_replicas} {revision} {cause}")
     });
     let findings = status.health.iter().flat_map(|health| &health.findings).map(|finding| finding.key.clone());
     nodes.chain(services).chain(findings).collect()
@@ -257,8 +257,8 @@ pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Resu
     }
 
     let session = session(global).await?;
-    for (index, service) in session.aim(&args.service).await?.services().into_iter().enumerate() {
-        let (status, diagnosis, checks) = match session.ask(&Request::Why { service }).await? {
+    for (index, service) in session.resolve_target(&args.service).await?.services().into_iter().enumerate() {
+        let (status, diagnosis, checks) = match session.request(&Request::Why { service }).await? {
             Response::Why { service, diagnosis, checks } => (service, diagnosis, checks),
             other => return Err(unexpected(&other)),
         };

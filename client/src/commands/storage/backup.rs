@@ -181,14 +181,14 @@ async fn follow(session: &Session, output: &Output, request: &Request) -> Result
             BackupStep::Progress { .. } if last_progress.elapsed() < PROGRESS_INTERVAL => continue,
             BackupStep::Progress { .. } => last_progress = Instant::now(),
             BackupStep::Note(_) | BackupStep::Working => {}
-            BackupStep::StateMade(_) | BackupStep::StateFailed { .. } | BackupStep::StateDrilled(_) => {
+            BackupStep::StateCreated(_) | BackupStep::StateFailed { .. } | BackupStep::StateDrilled(_) => {
                 summary.has_state = true;
             }
             _ => summary.volumes += 1,
         }
         summary.succeeded &= match &step {
             BackupStep::Failed { .. } | BackupStep::StateFailed { .. } => false,
-            BackupStep::Drilled { drill, .. } | BackupStep::StateDrilled(drill) => drill.why.is_none(),
+            BackupStep::Drilled { drill, .. } | BackupStep::StateDrilled(drill) => drill.reason.is_none(),
             _ => true,
         };
 
@@ -213,18 +213,18 @@ fn show(output: &Output, step: &BackupStep) {
             return output.notice(&Text::of(TextStyle::Dim, format!("{volume}: {}{total}", megabytes(*done))));
         }
         BackupStep::Listed(_) | BackupStep::StatesListed(_) | BackupStep::Spare { .. } | BackupStep::Working => return,
-        BackupStep::StateMade(snapshot) => Text::of(TextStyle::Green, "✔ ")
+        BackupStep::StateCreated(snapshot) => Text::of(TextStyle::Green, "✔ ")
             .and(TextStyle::Bold, screen::STATE)
             .and(TextStyle::Plain, format!("  {}", snapshot.short_id()))
             .and(TextStyle::Dim, format!("  {}, {} new", megabytes(snapshot.bytes), megabytes(snapshot.added))),
-        BackupStep::StateFailed { why } => Text::of(TextStyle::Red, "✘ ")
+        BackupStep::StateFailed { reason: why } => Text::of(TextStyle::Red, "✘ ")
             .and(TextStyle::Bold, format!("{}  ", screen::STATE))
             .and(TextStyle::Plain, why.clone()),
         BackupStep::StateDrilled(drill) => Text::new()
             .and(TextStyle::Bold, screen::STATE)
             .and(TextStyle::Plain, "  ")
             .then(screen::drill(&screen, drill)),
-        BackupStep::Made(snapshot) => {
+        BackupStep::Created(snapshot) => {
             let Snapshot { volume, bytes, added, .. } = snapshot;
             let size = format!("  {}, {} new", megabytes(*bytes), megabytes(*added));
             let line = Text::of(TextStyle::Green, "✔ ")
@@ -264,7 +264,7 @@ fn show(output: &Output, step: &BackupStep) {
             .and(TextStyle::Bold, volume.to_string())
             .and(TextStyle::Plain, "  ")
             .then(screen::drill(&screen, drill)),
-        BackupStep::Failed { volume, why } => {
+        BackupStep::Failed { volume, reason: why } => {
             let volume = volume.as_ref().map(|volume| format!("{volume}  ")).unwrap_or_default();
             Text::of(TextStyle::Red, "✘ ").and(TextStyle::Bold, volume).and(TextStyle::Plain, why.clone())
         }
@@ -274,7 +274,7 @@ fn show(output: &Output, step: &BackupStep) {
 
 async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Result<ExitCode, Failure> {
     let service = resolve_service(session, args.service.as_ref()).await?;
-    let mut backups = match session.ask(&Request::Backups).await? {
+    let mut backups = match session.request(&Request::Backups).await? {
         Response::Backups(backups) => *backups,
         other => return Err(unexpected(&other)),
     };
@@ -350,7 +350,7 @@ async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result
         former_key: Option<&'a str>,
     }
 
-    let request_key = async |set: Option<Opaque>| match session.ask(&Request::BackupKey { set }).await? {
+    let request_key = async |set: Option<Opaque>| match session.request(&Request::BackupKey { set }).await? {
         Response::BackupKey { repository, key } => Ok((repository, key)),
         other => Err(unexpected(&other)),
     };

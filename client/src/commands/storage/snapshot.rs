@@ -120,7 +120,7 @@ fn check_absent(file: &Path, fix: &str) -> Result<(), Failure> {
 async fn receive(session: &Session, request: &Request) -> Result<DownloadedSnapshot, Failure> {
     let mut stream = session.stream(request).await?;
     stream.finish().await.map_err(|error| session.broken(&error))?;
-    let (size, unseal_key, at) = match session.answer(&mut stream).await? {
+    let (size, unseal_key, at) = match session.read_response(&mut stream).await? {
         Response::Snapshot { size, unseal_key, at } => (size, unseal_key, at),
         other => return Err(unexpected(&other)),
     };

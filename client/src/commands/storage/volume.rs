@@ -92,7 +92,7 @@ pub async fn run(command: Volumes, global: &GlobalOptions, output: &Output) -> R
 }
 
 pub async fn listed(session: &Session) -> Result<Vec<ListedVolume>, Failure> {
-    match session.ask(&Request::Volume(VolumeRequest::List)).await? {
+    match session.request(&Request::Volume(VolumeRequest::List)).await? {
         Response::Volumes { volumes } => Ok(volumes),
         other => Err(unexpected(&other)),
     }
@@ -178,7 +178,7 @@ async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) ->
 
     let subject = if current.is_some() { format!("volume {name}") } else { format!("retained copies of {name}") };
     output.confirm(&format!("Remove {subject}? {}.", parts.join("; ")))?;
-    let response = session.ask(&Request::Volume(VolumeRequest::Remove(selected.deletion()))).await?;
+    let response = session.request(&Request::Volume(VolumeRequest::Remove(selected.deletion()))).await?;
     changed(output, response, &format!("Removing {subject}: {}", parts.join("; ")))
 }
 
@@ -206,12 +206,12 @@ async fn rename(args: &VolumeRenameArgs, global: &GlobalOptions, output: &Output
     };
     let message = format!("Renamed volume {name} to {to}; {next_step} in your files before the next deploy");
 
-    let response = session.ask(&Request::Volume(VolumeRequest::Rename { volume: name.clone(), to })).await?;
+    let response = session.request(&Request::Volume(VolumeRequest::Rename { volume: name.clone(), to })).await?;
     changed(output, response, &message)
 }
 
 pub async fn plan_move(session: &Session, volume: &VolumeName, to: Option<String>) -> Result<MovePlan, Failure> {
-    match session.ask(&Request::Volume(VolumeRequest::PlanMove { volume: volume.clone(), to })).await? {
+    match session.request(&Request::Volume(VolumeRequest::PlanMove { volume: volume.clone(), to })).await? {
         Response::MovePlan(plan) => Ok(*plan),
         other => Err(unexpected(&other)),
     }

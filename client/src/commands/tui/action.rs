@@ -51,14 +51,14 @@ pub async fn change(connection: Arc<FeedConnection>, sender: Sender, service: Se
         }
     };
 
-    let result = connection.session.ask(&request).await;
+    let result = connection.session.request(&request).await;
     send(&sender, notice(outcome(result, &name.to_string(), success_message))).await;
 }
 
 fn outcome(result: Result<Response, Failure>, subject: &str, success_message: String) -> Result<String, String> {
     match result {
         Ok(Response::Unchanged { .. }) => Ok(format!("nothing to change: {subject} is already in that state")),
-        Ok(Response::Done { .. } | Response::Revised { .. } | Response::Asked { .. }) => Ok(success_message),
+        Ok(Response::Done { .. } | Response::Revised { .. } | Response::AttemptRequested { .. }) => Ok(success_message),
         Ok(other) => Err(one_line(&unexpected(&other))),
         Err(failure) => Err(one_line(&failure)),
     }
@@ -74,12 +74,12 @@ pub async fn node(connection: Arc<FeedConnection>, sender: Sender, NodeChange { 
         Availability::Drain | Availability::Leave => format!("{node} is being drained"),
     };
 
-    let request = Request::SetNodeDuty { node: node.clone(), duty: availability };
-    let result = connection.session.ask(&request).await;
+    let request = Request::SetNodeAvailability { node: node.clone(), availability };
+    let result = connection.session.request(&request).await;
     send(&sender, notice(outcome(result, &node, success_message))).await;
 
     // The next poll would show the change only after seconds. It also reports errors.
-    if let Ok(Response::Nodes { nodes }) = connection.session.ask(&Request::Nodes).await {
+    if let Ok(Response::Nodes { nodes }) = connection.session.request(&Request::Nodes).await {
         send(&sender, ModelUpdate::Nodes(nodes)).await;
     }
 }
@@ -98,15 +98,15 @@ pub async fn webhook(connection: Arc<FeedConnection>, sender: Sender, name: Stri
     };
 
     let is_test = !request.may_change();
-    let response = if is_test { session.ask_slow(&request).await } else { session.ask(&request).await };
+    let response = if is_test { session.request_slow(&request).await } else { session.request(&request).await };
     let success_message = format!("webhook {name} was {verb}");
     let (result, report) = match response {
         Ok(Response::Webhook { name, url, secret, .. }) => {
             (Ok(success_message), Some(created_report(&name, &url, secret)))
         }
-        Ok(Response::WebhookTested { commit, would }) => {
+        Ok(Response::WebhookTested { commit, planned_changes }) => {
             let commit = commit.map(|commit| format!("{} by {}: {}", commit.short(), commit.author, commit.subject));
-            let lines = commit.into_iter().chain(would).collect();
+            let lines = commit.into_iter().chain(planned_changes).collect();
             (
                 Ok(success_message),
                 is_test.then(|| Report { title: format!("Changes that a push to {name} would apply"), lines }),
@@ -182,7 +182,7 @@ fn steps(step: BackupStep) -> Vec<OperationStep> {
     let backup_step = |subject: &str, id: &str, bytes: u64, added: u64| {
         OperationStep::Done(format!("{subject}: backup {id}, {}, {} new", Memory(bytes), Memory(added)))
     };
-    let drill_step = |subject: &str, drill: Drill| match drill.why {
+    let drill_step = |subject: &str, drill: Drill| match drill.reason {
         Some(reason) => OperationStep::Failed(format!("{subject} cannot be restored: {reason}")),
         None => OperationStep::Done(format!("{subject} can be restored")),
     };
@@ -193,7 +193,7 @@ fn steps(step: BackupStep) -> Vec<OperationStep> {
         BackupStep::Progress { volume, done, of } => {
             vec![OperationStep::Progress { volume: volume.to_string(), done, total: of }]
         }
-        BackupStep::Made(snapshot) => {
+        BackupStep::Created(snapshot) => {
             let done = backup_step(&snapshot.volume.to_string(), snapshot.short_id(), snapshot.bytes, snapshot.added);
             std::iter::once(done).chain(snapshot.warning().map(|text| warning(&snapshot, text))).collect()
         }
@@ -207,14 +207,14 @@ fn steps(step: BackupStep) -> Vec<OperationStep> {
             vec![OperationStep::Done(format!("{}: restored backup {}", restored.volume, restored.short_id()))]
         }
         BackupStep::Drilled { volume, drill } => vec![drill_step(&volume.to_string(), drill)],
-        BackupStep::Failed { volume: Some(volume), why: reason } => {
+        BackupStep::Failed { volume: Some(volume), reason } => {
             vec![OperationStep::Failed(format!("{volume}: {reason}"))]
         }
-        BackupStep::Failed { volume: None, why: reason } => vec![OperationStep::Failed(reason)],
-        BackupStep::StateMade(snapshot) => {
+        BackupStep::Failed { volume: None, reason } => vec![OperationStep::Failed(reason)],
+        BackupStep::StateCreated(snapshot) => {
             vec![backup_step(STATE, snapshot.short_id(), snapshot.bytes, snapshot.added)]
         }
-        BackupStep::StateFailed { why: reason } => vec![OperationStep::Failed(format!("{STATE}: {reason}"))],
+        BackupStep::StateFailed { reason } => vec![OperationStep::Failed(format!("{STATE}: {reason}"))],
         BackupStep::StateDrilled(drill) => vec![drill_step(STATE, drill)],
         BackupStep::Working | BackupStep::Listed(_) | BackupStep::StatesListed(_) | BackupStep::Spare { .. } => {
             Vec::new()
@@ -237,7 +237,7 @@ async fn open(context: &str, timeout: Option<Duration>) -> Result<Session, Failu
     let target = choose(Some(context), &environment)?;
     let session = Session::open(target, timeout).await?;
     // After the switch, rejected credentials would end the dashboard.
-    session.ask(&Request::Whoami).await?;
+    session.request(&Request::Whoami).await?;
     session.learn_servers(environment);
     Ok(session)
 }
@@ -288,7 +288,8 @@ mod tests {
 
     #[test]
     fn a_failed_drill_and_an_inconsistent_copy_are_not_reported_as_successes() {
-        let drill = Drill { at: Timestamp(0), snapshot: None, took_ms: 1, why: Some("a pack is corrupt".to_owned()) };
+        let drill =
+            Drill { at: Timestamp(0), snapshot: None, took_ms: 1, reason: Some("a pack is corrupt".to_owned()) };
         let failed = OperationStep::Failed("cluster state cannot be restored: a pack is corrupt".to_owned());
         assert_eq!(steps(BackupStep::StateDrilled(drill)), [failed]);
         let snapshot = Snapshot {
@@ -299,11 +300,11 @@ mod tests {
             added: 1 << 10,
             resized: Vec::new(),
             copied: CopyConsistency::InUse,
-            why: None,
+            reason: None,
             origin: None,
         };
         let done = OperationStep::Done("shop/data: backup 01234567, 2Mi, 1Ki new".to_owned());
         let warning = OperationStep::Warning("shop/data: not a point-in-time copy".to_owned());
-        assert_eq!(steps(BackupStep::Made(snapshot)), [done, warning]);
+        assert_eq!(steps(BackupStep::Created(snapshot)), [done, warning]);
     }
 }

@@ -97,7 +97,7 @@ pub async fn cluster(connection: Arc<FeedConnection>, sender: Sender) {
             return drop(sender.send(FeedMessage::Fatal(failure)).await);
         }
         let reason = failure.why.first().unwrap_or(&failure.message).clone();
-        send(&sender, ModelUpdate::Lost(reason)).await;
+        send(&sender, ModelUpdate::ConnectionLost(reason)).await;
         sleep(RECONNECT_PAUSE).await;
     }
 }
@@ -107,9 +107,9 @@ async fn follow(connection: &FeedConnection, sender: &Sender) -> Result<(), Fail
     let mut server_lost = connection.server_lost.subscribe();
     // Fails immediately if no server is reachable.
     session.connect().await?;
-    match session.ask(&Request::Whoami).await? {
+    match session.request(&Request::Whoami).await? {
         Response::Whoami { name, role, project, .. } => {
-            send(sender, ModelUpdate::Me(CurrentUser { name, role, project })).await
+            send(sender, ModelUpdate::CurrentUser(CurrentUser { name, role, project })).await
         }
         other => return Err(unexpected(&other)),
     }
@@ -120,9 +120,9 @@ async fn follow(connection: &FeedConnection, sender: &Sender) -> Result<(), Fail
 
     loop {
         match next::<Progress>(&mut responses, &mut server_lost).await {
-            Ok(Some(Progress { generation, services, gone, .. })) => {
+            Ok(Some(Progress { generation, services, removed: gone, .. })) => {
                 let gone = gone.unwrap_or_default();
-                send(sender, ModelUpdate::Changed { generation, services, gone }).await;
+                send(sender, ModelUpdate::Changed { generation, services, removed: gone }).await;
             }
             Ok(None) => return Err(Failure::new(Exit::Unreachable, "the server closed the connection")),
             Err(ResponseStreamError::Refused(failure)) => return Err(failure),
@@ -151,14 +151,14 @@ pub async fn events(connection: Arc<FeedConnection>, sender: Sender) {
 pub async fn nodes(connection: Arc<FeedConnection>, sender: Sender) {
     loop {
         sleep(NODES_POLL_INTERVAL).await;
-        match timeout(NODES_TIMEOUT, connection.session.ask(&Request::Nodes)).await {
+        match timeout(NODES_TIMEOUT, connection.session.request(&Request::Nodes)).await {
             Ok(Ok(Response::Nodes { nodes })) => send(&sender, ModelUpdate::Nodes(nodes)).await,
             // The feeds that reconnect report why there is no response.
             Ok(_) => {}
             Err(_) => {
                 // Also adds the servers that the cluster named, because the context may list only this one.
-                connection.session.start_over();
-                send(&sender, ModelUpdate::Lost(NOT_RESPONDING.to_owned())).await;
+                connection.session.reset_failover();
+                send(&sender, ModelUpdate::ConnectionLost(NOT_RESPONDING.to_owned())).await;
                 connection.server_lost.send_replace(());
             }
         }

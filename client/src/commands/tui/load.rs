@@ -89,8 +89,8 @@ async fn request(connection: &FeedConnection, load: &Load) -> Result<FeedMessage
     };
 
     let response = match load {
-        Load::Backups => session.ask_slow(&request).await?,
-        _ => session.ask(&request).await?,
+        Load::Backups => session.request_slow(&request).await?,
+        _ => session.request(&request).await?,
     };
 
     Ok(FeedMessage::Update(match (response, load) {
@@ -105,8 +105,8 @@ async fn request(connection: &FeedConnection, load: &Load) -> Result<FeedMessage
         (Response::Webhooks { webhooks }, _) => ModelUpdate::Webhooks(webhooks.into_iter().map(webhook).collect()),
         (Response::Attempts { services }, _) => ModelUpdate::Jobs(services),
         (Response::Backups(list), _) => {
-            let BackupList { repository, volumes, states, unread } = *list;
-            ModelUpdate::Backups(BackupListing { repository, volumes, states, errors: unread })
+            let BackupList { repository, volumes, states, read_errors } = *list;
+            ModelUpdate::Backups(BackupListing { repository, volumes, states, errors: read_errors })
         }
         (Response::Metrics(history), Load::Metrics(subject)) => ModelUpdate::Metrics(subject.clone(), history),
         (Response::History { service, revisions, receipts }, _) => {
@@ -125,7 +125,7 @@ async fn export(session: &Session, service: &ServiceName) -> Result<Export, Fail
             continue;
         }
         let request = Request::Spec { service: project.service_name(&name) };
-        match session.ask(&request).await {
+        match session.request(&request).await {
             Ok(Response::Spec { spec, .. }) => {
                 missing.extend(required_services(&spec).cloned());
                 project.services.insert(name, *spec);
@@ -176,10 +176,10 @@ fn certificate(screen: &Screen, certificate: CertificateStatus) -> CertificateRo
 }
 
 fn webhook(webhook: WebhookInfo) -> WebhookRow {
-    let target = webhook.does();
-    let is_underway = webhook.is_underway();
+    let target = webhook.describe_action();
+    let is_deploying = webhook.is_deploying();
     let WebhookInfo { name, repo, branch, credential, role, url, last, target: effect, .. } = webhook;
-    let outcome = match (is_underway, &last) {
+    let outcome = match (is_deploying, &last) {
         (true, _) => "a push is being deployed".to_owned(),
         (false, None) => "no push yet".to_owned(),
         (false, Some(last)) => last.outcome.clone(),

@@ -142,7 +142,7 @@ mod tests {
     fn render(page: &Page, pages: &Pages) -> String {
         let date = |at: orca_model::time::Timestamp| moment::date(at, &jiff::tz::TimeZone::UTC);
         let mut model = Model::new(DisplayOptions { colour: false, date }, NOW);
-        model.learn(ModelUpdate::Status(Box::new(sample::status())));
+        model.apply_update(ModelUpdate::Status(Box::new(sample::status())));
         let lines = pages.write(&Screen { width: 80, ..screen() }, &model, page);
         lines.iter().map(|line| line.to_string().trim_end().to_owned() + "\n").collect()
     }

@@ -395,7 +395,7 @@ async fn forward_reports(
             Err(failure) => tracing::info!(%failure, "connection lost; reconnecting"),
             Ok(()) => tracing::info!("progress stream closed; reconnecting"),
         }
-        session.start_over();
+        session.reset_failover();
         sleep(RECONNECT_PAUSE).await;
     }
 }

@@ -51,7 +51,7 @@ struct DisplayedLine {
 }
 
 pub async fn identity(session: &Session) -> Result<Identity, Failure> {
-    match session.ask(&Request::Whoami).await? {
+    match session.request(&Request::Whoami).await? {
         Response::Whoami { cluster, name, role, project, .. } => Ok(Identity { cluster, name, role, project }),
         other => Err(unexpected(&other)),
     }
@@ -61,18 +61,18 @@ pub async fn identity(session: &Session) -> Result<Identity, Failure> {
 pub async fn execute(session: &Session, request: &Request) -> Result<Reply, Failure> {
     // A request would wait for its whole timeout if the context lists only a server that has stopped.
     if session.connect().await.is_err() {
-        session.start_over();
+        session.reset_failover();
         session.connect().await?;
     }
     let to_reply = |response| present(request, response).map(Reply::Json);
     let reply = match request {
         Request::Logs(_) => session.follow(request).await.map(stream_logs),
-        Request::Backups => session.ask_slow(request).await.and_then(to_reply),
-        _ => session.ask(request).await.and_then(to_reply),
+        Request::Backups => session.request_slow(request).await.and_then(to_reply),
+        _ => session.request(request).await.and_then(to_reply),
     };
     if reply.as_ref().is_err_and(Failure::is_transient) {
         // The connection to a machine that lost power would appear healthy for half a minute.
-        session.start_over();
+        session.reset_failover();
     }
     reply
 }

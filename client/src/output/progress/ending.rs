@@ -147,7 +147,7 @@ impl TrackedRollout {
 
         let receipt = self.receipt();
         let cause = receipt.and_then(|receipt| receipt.failure.as_ref());
-        let was_cancelled = cause.is_some_and(|cause| cause.asked);
+        let was_cancelled = cause.is_some_and(|cause| cause.is_user_requested);
         // The replicas of a rolled-back revision are gone with their logs, but the history keeps their last output.
         let subcommand = if exit == Exit::RolledBack { "history" } else { "logs" };
         let mut failure = Failure::new(exit, self.failure_message(name, exit, was_cancelled))
@@ -295,7 +295,7 @@ mod tests {
             at: at(0),
             services: vec![service],
             events: Vec::new(),
-            gone: None,
+            removed: None,
         };
         tracker.take(&finished);
         let failure = tracker.failure().unwrap();
@@ -312,7 +312,7 @@ mod tests {
     }
 
     fn report(services: Vec<orca_model::status::ServiceStatus>) -> Progress {
-        Progress { generation: Generation(1), at: at(0), services, events: Vec::new(), gone: None }
+        Progress { generation: Generation(1), at: at(0), services, events: Vec::new(), removed: None }
     }
 
     #[test]
@@ -365,7 +365,7 @@ mod tests {
                 cause: cause.to_owned(),
                 evidence: vec![],
                 fix: None,
-                asked: false,
+                is_user_requested: false,
             };
             service.last_receipt = Some(Receipt { from: None, ..sample::receipt(1, Outcome::Failed, Some(failure)) });
             service
@@ -376,7 +376,7 @@ mod tests {
             failed("shop/db", "no Docker engine answers on its node"),
             failed("shop/worker", "it depends on `api`, which is not ready"),
         ];
-        (tracker, Progress { generation: Generation(1), at: at(0), services, events: Vec::new(), gone: None })
+        (tracker, Progress { generation: Generation(1), at: at(0), services, events: Vec::new(), removed: None })
     }
 
     #[test]
@@ -413,7 +413,7 @@ mod tests {
             at: at(0),
             services: vec![service],
             events: Vec::new(),
-            gone: None,
+            removed: None,
         });
         expect![[r#"
             Done in 4.0s.

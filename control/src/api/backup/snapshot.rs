@@ -14,7 +14,7 @@ use crate::refusal::failed;
 /// Sends the current state.
 pub async fn save(core: &Core, caller: &Caller, stream: Stream) -> Result<(), StreamError> {
     let saved = async {
-        core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+        core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
         core.read().await?;
         archive::export(&core.raft, &core.blobs).await.map(|exported| (exported.file, None)).map_err(failed)
     };
@@ -24,7 +24,7 @@ pub async fn save(core: &Core, caller: &Caller, stream: Stream) -> Result<(), St
 /// Sends the state from a backup.
 pub async fn read_backup(core: &Core, caller: &Caller, id: Option<String>, stream: Stream) -> Result<(), StreamError> {
     let read = async {
-        core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+        core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
         backup::state(core, id.as_deref()).await.map(|(bytes, at)| (bytes, Some(at)))
     };
     send(core, read.await, stream).await
@@ -37,7 +37,7 @@ async fn send(
 ) -> Result<(), StreamError> {
     let (bytes, at) = match saved {
         Ok(saved) => saved,
-        Err(refused) => return stream.answer(&Response::Refused(refused)).await,
+        Err(refused) => return stream.respond(&Response::Refused(refused)).await,
     };
 
     stream.send(&Response::Snapshot { size: bytes.len() as u64, unseal_key: backup::unseal_key(core), at }).await?;

@@ -41,9 +41,9 @@ pub fn candidates(
                 facts.labels.get(key).or((key == ARCHITECTURE_LABEL).then_some(&facts.architecture)) == Some(value)
             })
         });
-        let unavailable = match facts.filter(|_| !node.dead && !inventory.is_silent(*id, now)) {
+        let unavailable = match facts.filter(|_| !node.dead && !inventory.is_unreachable(*id, now)) {
             None => Some("is unreachable"),
-            Some(_) if node.duty != Availability::Serve => Some("is drained"),
+            Some(_) if node.availability != Availability::Serve => Some("is drained"),
             Some(facts) if matches!(facts.containers, Engine::Unreachable { .. }) => Some("has no Docker engine"),
             Some(_) => None,
         };

@@ -59,7 +59,7 @@ async fn request_copies(core: &Core, server: &Member, digests: &BTreeSet<String>
             let request = PeerRequest::KeepModule { digest: digest.clone() };
             let mut stream = core.peers.open_request(server, &request).await.map_err(|error| error.to_string())?;
             match stream.next_within(TRANSFER_MAX).await.map_err(|error| chain(&error))? {
-                KeepModuleResponse::Here => Ok(()),
+                KeepModuleResponse::Stored => Ok(()),
                 KeepModuleResponse::Failed { failed } => Err(failed),
             }
         };
@@ -81,7 +81,7 @@ pub async fn ensure_stored(core: &Core, from: RaftId, digest: &str) -> KeepModul
         }
     };
     match storing.await {
-        Ok(()) => KeepModuleResponse::Here,
+        Ok(()) => KeepModuleResponse::Stored,
         Err(failed) => KeepModuleResponse::Failed { failed },
     }
 }
@@ -92,7 +92,7 @@ async fn fetch(core: &Core, from: &Member, digest: &str) -> Result<bool, String>
     let mut stream = core.peers.open_request(from, &request).await.map_err(|error| error.to_string())?;
     let size = match stream.next_within(TRANSFER_MAX).await.map_err(|error| chain(&error))? {
         Blob::Missing => return Ok(false),
-        Blob::Here { size } => size,
+        Blob::Found { size } => size,
     };
 
     // The module is about to be referenced, so the limit on unreferenced modules does not apply.

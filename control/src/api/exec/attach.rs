@@ -28,14 +28,14 @@ pub async fn attach(
     };
     let mut agent = match opened.await {
         Ok(agent) => agent,
-        Err(refused) => return client.answer(&Response::Refused(refused)).await,
+        Err(refused) => return client.respond(&Response::Refused(refused)).await,
     };
 
-    client.may_rest();
+    client.allow_long_pauses();
     let client_closed = client.closed();
     let mut has_sent = false;
     let input = async {
-        match Stream::pass_on(&mut client.receiver, &mut agent.sender, &mut false).await {
+        match Stream::relay_frames(&mut client.receiver, &mut agent.sender, &mut false).await {
             // The node stops reading when the command has exited, and the rest of the output is still in transit.
             Ok(()) | Err(RelayError::To(_)) => std::future::pending().await,
             Err(RelayError::From(error)) => error,
@@ -44,7 +44,7 @@ pub async fn attach(
 
     tokio::select! {
         error = input => Err(error),
-        result = Stream::pass_on(&mut agent.receiver, &mut client.sender, &mut has_sent) => {
+        result = Stream::relay_frames(&mut agent.receiver, &mut client.sender, &mut has_sent) => {
             result.map_err(|(RelayError::From(error) | RelayError::To(error))| error)
         }
         () = client_closed => Ok(()),
@@ -59,18 +59,18 @@ async fn find_container(
     number: u64,
     resume: Option<Resume>,
 ) -> Result<(ReplicaId, NodeId), Refused> {
-    core.authorise(caller, Verb::Operate, Object::Project(&service.project))?;
+    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
     let state = core.read().await?;
     let deployed = state.services.get(service).ok_or_else(|| no_service(service))?;
     let missing = || not_found(format!("attempt {number} of {service} has no container to attach to"), None);
     let attempt = deployed.attempts.get(number).filter(|attempt| attempt.attached).ok_or_else(missing)?;
 
     if !attempt.is_run() {
-        core.authorise(caller, Verb::Exec, Object::Project(&service.project))?;
+        core.authorize(caller, Verb::Exec, Object::Project(&service.project))?;
     }
     // Input can run further commands in the container.
     if attempt.input.is_some() {
-        deploy::reaches_host(core, caller, deployed)?;
+        deploy::has_revision_with_host_access(core, caller, deployed)?;
     }
 
     let replica = attempt.replica.ok_or_else(missing)?;

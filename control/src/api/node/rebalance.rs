@@ -18,13 +18,13 @@ use crate::leader::Overview;
 use crate::refusal::{conflict, failed, refused};
 
 pub async fn plan(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::See, Object::Cluster)?;
+    core.authorize(caller, Verb::See, Object::Cluster)?;
     Ok(Response::RebalancePlan(Box::new(compute_plan(complete_overview(core).await?).await?)))
 }
 
 /// Starts the confirmed moves, if they are still the plan.
 pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, NodeId>) -> ApiResult {
-    core.authorise(caller, Verb::ChangeNodes, Object::Cluster)?;
+    core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     for _ in 0..TRIES_MAX {
         let overview = complete_overview(core).await?;
         if moves::moves(overview.view(steady())).iter().any(MoveStatus::is_running) {
@@ -37,7 +37,7 @@ pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, No
         }
         match core.apply(caller, Command::Rebalance { parent, targets: targets.clone() }).await? {
             Ok(changed) => return Ok(changed.response()),
-            Err(Refusal::Moved { .. }) => {}
+            Err(Refusal::StalePlan { .. }) => {}
             Err(refusal) => return Err(refused(refusal)),
         }
     }
@@ -47,7 +47,7 @@ pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, No
 }
 
 pub async fn progress(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorise(caller, Verb::See, Object::Cluster)?;
+    core.authorize(caller, Verb::See, Object::Cluster)?;
     Ok(Response::Moves { moves: moves::moves(core.overview().await?.view(steady())) })
 }
 

@@ -16,7 +16,7 @@ use crate::core::{Core, Items, STREAM_QUEUE};
 pub async fn events(core: &Arc<Core>, caller: &Caller, query: EventsQuery) -> Result<Items<Event>, Refused> {
     let project = query.service.as_ref().map(|service| &service.project).or(query.project.as_ref());
     let object = Object::from(project.or(caller.project.as_ref()));
-    core.authorise(caller, Verb::See, object)?;
+    core.authorize(caller, Verb::See, object)?;
     let state = core.read().await?;
 
     let (sender, events) = mpsc::channel(STREAM_QUEUE);

@@ -38,12 +38,12 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Looks for Docker volumes on every node.
 pub async fn find(core: &Core, caller: &Caller, names: &BTreeSet<String>) -> Result<Items<FoundVolumes>, Refused> {
-    core.authorise(caller, Verb::Plan, Object::from(caller.project.as_ref()))?;
+    core.authorize(caller, Verb::Plan, Object::from(caller.project.as_ref()))?;
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
 
     // Every first deploy of a Compose project sends this request, so a missing permission is a result, not an error.
-    let is_allowed = auth::authorise(caller, Verb::ReachHost, Object::Cluster).is_ok();
+    let is_allowed = auth::authorize(caller, Verb::ReachHost, Object::Cluster).is_ok();
     let mut searches = Vec::new();
     for (id, _) in state.nodes.iter().filter(|(_, node)| !node.witness) {
         searches.push(find_on(core, *id, state.node_name(*id), names, is_allowed));
@@ -75,14 +75,14 @@ pub async fn run(core: &Core, caller: &Caller, request: &Seed, mut client: Strea
         Ok(bytes) => SeedMessage::Done { bytes },
         Err(refused) => SeedMessage::Refused(Box::new(refused)),
     };
-    client.answer(&last).await
+    client.respond(&last).await
 }
 
 async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Stream) -> Result<u64, Refused> {
     let Seed { volume, services, source } = request;
-    core.authorise(caller, Verb::Deploy, Object::Project(&volume.project))?;
+    core.authorize(caller, Verb::Deploy, Object::Project(&volume.project))?;
     if source.is_some() {
-        core.authorise(caller, Verb::ReachHost, Object::Cluster)?;
+        core.authorize(caller, Verb::ReachHost, Object::Cluster)?;
     }
 
     let state = core.read().await?;
@@ -158,7 +158,7 @@ async fn copy(
     }
 
     let mut target = Transfer::open(core, to, receive).await?;
-    client.may_rest();
+    client.allow_long_pauses();
     client.send(&SeedMessage::Started { node }).await.map_err(|error| chain(&error))?;
 
     let Some(mut sender) = sender else {

@@ -225,20 +225,20 @@ async fn relay_steps<T>(
 
 fn backup_failure(step: &BackupStep) -> Option<String> {
     match step {
-        BackupStep::Failed { volume: Some(volume), why } => Some(format!("{volume}: {why}")),
-        BackupStep::Failed { volume: None, why } => Some(why.clone()),
-        BackupStep::StateFailed { why } => Some(format!("the cluster state: {why}")),
-        BackupStep::Drilled { volume, drill } => drill.why.as_ref().map(|why| format!("{volume}: {why}")),
-        BackupStep::StateDrilled(drill) => drill.why.as_ref().map(|why| format!("the cluster state: {why}")),
+        BackupStep::Failed { volume: Some(volume), reason: why } => Some(format!("{volume}: {why}")),
+        BackupStep::Failed { volume: None, reason: why } => Some(why.clone()),
+        BackupStep::StateFailed { reason: why } => Some(format!("the cluster state: {why}")),
+        BackupStep::Drilled { volume, drill } => drill.reason.as_ref().map(|why| format!("{volume}: {why}")),
+        BackupStep::StateDrilled(drill) => drill.reason.as_ref().map(|why| format!("the cluster state: {why}")),
         BackupStep::Note(_)
         | BackupStep::Working
         | BackupStep::Progress { .. }
-        | BackupStep::Made(_)
+        | BackupStep::Created(_)
         | BackupStep::Listed(_)
         | BackupStep::Staged(_)
         | BackupStep::Spare { .. }
         | BackupStep::Restored(_)
-        | BackupStep::StateMade(_)
+        | BackupStep::StateCreated(_)
         | BackupStep::StatesListed(_) => None,
     }
 }
@@ -263,7 +263,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_backup_with_a_failed_volume_ends_with_an_error() {
-        let failure = BackupStep::Failed { volume: "shop/data".parse().ok(), why: "the disk is full".to_owned() };
+        let failure = BackupStep::Failed { volume: "shop/data".parse().ok(), reason: "the disk is full".to_owned() };
         assert_eq!(final_error(failure).await.as_deref(), Some("shop/data: the disk is full"));
         assert_eq!(final_error(BackupStep::Note("first".to_owned())).await, None);
     }

@@ -59,7 +59,7 @@ fn later_changes() -> Vec<(&'static str, orca_model::command::Entry)> {
     let set = Command::SetSecret { name: name.clone(), version: 3, value: value.clone() };
 
     let commands = [
-        ("entry-limited", Limits { tokens: 9, ..Limits::default() }.hold(set)),
+        ("entry-limited", Limits { tokens: 9, ..Limits::default() }.wrap_command(set)),
         ("entry-new-data-key", Command::NewDataKey { key: data_key, rotates: true }),
         ("entry-reseal-secrets", Command::ResealSecrets { key: key.clone(), values: BTreeMap::from([(name, value)]) }),
         ("entry-finish-rotation", Command::FinishRotation { key }),
@@ -80,7 +80,7 @@ fn webhook() -> WebhookUpdate {
         with: vec![commit.id.clone()],
         commit,
     };
-    WebhookUpdate::Take { id: "abcd2345".parse().unwrap(), delivery: Some("d1".to_owned()), push }
+    WebhookUpdate::AcceptPush { id: "abcd2345".parse().unwrap(), delivery: Some("d1".to_owned()), push }
 }
 
 /// One service with only the required fields, as the first version wrote it, and one with the fields added since.
@@ -96,7 +96,7 @@ fn services() -> PutServices {
         replace: false,
         if_generation: None,
         settings: None,
-        recalls: false,
+        cancels_removal: false,
         addresses: false,
         images: BTreeMap::new(),
         built: BTreeMap::new(),
@@ -235,7 +235,7 @@ fn stricter_validation_does_not_prevent_the_store_from_opening() {
         replace: false,
         if_generation: None,
         settings: None,
-        recalls: false,
+        cancels_removal: false,
         addresses: false,
         images: BTreeMap::new(),
         built: BTreeMap::new(),

@@ -13,7 +13,7 @@ use orca_outbound::{Client, Limits, is_public};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-const LIMITS: Limits = Limits { within: Duration::from_secs(5), bytes: 16 << 10 };
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(5), bytes: 16 << 10 };
 const ADDRESSES_MAX: usize = 32;
 
 /// Whether every address of the host serves this cluster's check. With `target`, only that address is checked.
@@ -43,7 +43,7 @@ pub async fn resolve(host: &str) -> Vec<IpAddr> {
         return Vec::new();
     }
     // The final dot disables the search domains.
-    match timeout(LIMITS.within, lookup_host(format!("{host}.:80"))).await {
+    match timeout(LIMITS.timeout, lookup_host(format!("{host}.:80"))).await {
         Ok(Ok(found)) => found.map(|address| address.ip().to_canonical()).take(ADDRESSES_MAX).collect(),
         Ok(Err(_)) | Err(_) => Vec::new(),
     }

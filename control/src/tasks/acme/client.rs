@@ -13,7 +13,7 @@ use orca_model::time::Timestamp;
 use orca_outbound::{self as outbound, Limits};
 
 /// CAs sign while the request waits, and chains are a few KiB.
-const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 1 << 20 };
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(30), bytes: 1 << 20 };
 
 /// The longest `Retry-After` that is honored, so that a wrong clock at the CA cannot cost a certificate.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);

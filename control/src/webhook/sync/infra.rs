@@ -16,7 +16,9 @@ use orca_model::spec::{self, Project};
 use orca_model::state::{Role, State};
 use orca_model::time::Timestamp;
 use orca_model::webhook::delivery::Commit;
-use orca_model::webhook::{Handled, PushOutcome, Relation, SyncTrigger, Webhook, WebhookTarget, is_due};
+use orca_model::webhook::{
+    PushOutcome, PushResult, Relation, SyncTrigger, Webhook, WebhookTarget, check_deploy_needed,
+};
 use orca_wire::cause::chain;
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tokio::time::{sleep, timeout};
@@ -64,7 +66,7 @@ pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> Result<(Co
         id: id.clone(),
         path: path.clone(),
         mirror,
-        trigger: SyncTrigger::Person,
+        trigger: SyncTrigger::Manual,
     };
 
     let Fetched { commit, .. } = source.fetch(core, None).await.map_err(|error| chain(&error))?;
@@ -103,7 +105,7 @@ fn may_prune_now(core: &Core, project: &Project) -> Result<bool, String> {
 impl InfraSource {
     /// Syncs as soon as the repository can be read. Returns `None` if another push or a settings change requires an
     /// immediate restart.
-    pub async fn sync_with_retries(&self, core: &Core, pushed: Option<&Commit>) -> Option<Handled> {
+    pub async fn sync_with_retries(&self, core: &Core, pushed: Option<&Commit>) -> Option<PushResult> {
         let mut states = core.raft.watch();
         let initial_inputs = self.fetch_inputs(&core.raft.state());
         let mut last_recorded = self.webhook.progress.last.as_ref().map(|last| last.outcome.clone());
@@ -141,9 +143,9 @@ impl InfraSource {
     }
 
     /// Deploys the head of the branch if it is due. Fails if the repository cannot be read.
-    pub async fn sync(&self, core: &Core, pushed: Option<&Commit>) -> Result<Handled, GitError> {
+    pub async fn sync(&self, core: &Core, pushed: Option<&Commit>) -> Result<PushResult, GitError> {
         let Fetched { commit, relation, has_pushed } = self.fetch_pushed(core, pushed).await?;
-        if let Err(reason) = is_due(self.trigger, relation, self.webhook.progress.has_failed()) {
+        if let Err(reason) = check_deploy_needed(self.trigger, relation, self.webhook.progress.has_failed()) {
             if let Some(pushed) = pushed
                 && relation == Relation::Same
                 && !has_pushed
@@ -192,7 +194,7 @@ impl InfraSource {
             let should_retry = match &fetched {
                 // After a burst of pushes, the host may have only the first ones so far.
                 Ok(fetched) => !fetched.has_pushed,
-                Err(GitError::Fetch { .. } | GitError::Unresolved { .. }) => self.trigger != SyncTrigger::Person,
+                Err(GitError::Fetch { .. } | GitError::Unresolved { .. }) => self.trigger != SyncTrigger::Manual,
                 Err(_) => false,
             };
             if !should_retry {
@@ -212,7 +214,7 @@ impl InfraSource {
         let request = FetchRequest { repo, branch, credential: credential.as_ref(), rules: &rules };
 
         // A requested deploy does not depend on the history, which may be too long to fetch.
-        let last = self.webhook.progress.head.as_deref().filter(|_| self.trigger != SyncTrigger::Person);
+        let last = self.webhook.progress.head.as_deref().filter(|_| self.trigger != SyncTrigger::Manual);
         Box::pin(self.mirror.fetch(request, last, pushed.map(|pushed| pushed.id.as_str()))).await
     }
 
@@ -353,14 +355,14 @@ fn read_files(tree: &Tree, path: Option<&str>) -> Result<LoadedConfig, ConfigLoa
         return Err(load_error(format!("the repository has no directory {path} (set by `path`); nothing was changed")));
     }
 
-    let found = orca_config::files::in_directory(&directory)?;
+    let found = orca_config::files::find_in_directory(&directory)?;
     if found.services.is_empty() {
         let location = path.map_or_else(|| "the repository".to_owned(), |path| format!("{path} (set by `path`)"));
         let message = format!("there is no service.toml or services/*/service.toml in {location}; nothing was changed");
         return Err(load_error(message));
     }
 
-    orca_config::files::read(&found, ReadOptions { within: Some(&tree.root), not_a_module })
+    orca_config::files::read(&found, ReadOptions { root: Some(&tree.root), not_a_module })
 }
 
 fn load_error(message: String) -> ConfigLoadError {

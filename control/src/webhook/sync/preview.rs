@@ -141,12 +141,8 @@ impl PreviewUpdate<'_> {
         services.retain(|service| copied.contains_key(&service.name));
         params.images.extend(Box::pin(self.build(&services, head)).await?);
 
-        let request = PreviewRequest {
-            wish: params,
-            secrets: Vec::new(),
-            inherit: rules.inherit.clone(),
-            with_data: rules.with_data,
-        };
+        let request =
+            PreviewRequest { params, secrets: Vec::new(), inherit: rules.inherit.clone(), with_data: rules.with_data };
         let Response::Previewed { preview: info, .. } =
             Box::pin(retry_while_unavailable(|| preview::put(core, self.caller, request.clone()))).await?
         else {

@@ -7,7 +7,7 @@ use orca_model::secret::TokenId;
 use orca_model::spec::{self, Project, Service};
 use orca_model::state::State;
 use orca_model::webhook::delivery::Commit;
-use orca_model::webhook::{Handled, PushOutcome, Webhook};
+use orca_model::webhook::{PushOutcome, PushResult, Webhook};
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tokio::time::sleep;
 
@@ -26,7 +26,7 @@ pub async fn rebuild(
     webhook: &Webhook,
     name: &ServiceName,
     pushed: Option<&Commit>,
-) -> Handled {
+) -> PushResult {
     // CI may have reported on an earlier commit again since the last push.
     let pushed = pushed.map(|pushed| webhook.progress.newest.as_ref().unwrap_or(pushed));
     let builder = caller(id, webhook, pushed);

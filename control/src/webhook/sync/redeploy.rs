@@ -7,7 +7,7 @@ use orca_model::id::{Revision, ServiceName};
 use orca_model::secret::TokenId;
 use orca_model::state::State;
 use orca_model::webhook::delivery::Commit;
-use orca_model::webhook::{Handled, PushOutcome, Webhook};
+use orca_model::webhook::{PushOutcome, PushResult, Webhook};
 use orca_wire::message::client::{Reason, Refused, Response};
 use tokio::time::{Instant, timeout};
 
@@ -24,7 +24,7 @@ pub async fn redeploy(
     webhook: &Webhook,
     name: &ServiceName,
     commit: Option<&Commit>,
-) -> Handled {
+) -> PushResult {
     let caller = caller(id, webhook, commit);
     let deadline = Instant::now() + ROLLOUT_TIMEOUT;
 

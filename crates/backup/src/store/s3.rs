@@ -96,7 +96,7 @@ impl S3 {
 
     /// Sends a request, and repeats it after transient errors. Each attempt is signed again.
     fn send_with_retries(&self, request: impl Fn() -> Request<Bytes>) -> Result<Response<Bytes>, S3Error> {
-        let limits = Limits { within: REQUEST_TIMEOUT, bytes: BYTES_MAX };
+        let limits = Limits { timeout: REQUEST_TIMEOUT, bytes: BYTES_MAX };
         let mut backoff = Backoff::default();
         let mut first_failure = None;
         loop {
@@ -135,8 +135,8 @@ impl S3 {
             }
             S3Error::Request(
                 outbound::RequestError::Unreachable { .. }
-                | outbound::RequestError::Late { .. }
-                | outbound::RequestError::Broken { .. },
+                | outbound::RequestError::Timeout { .. }
+                | outbound::RequestError::ConnectionFailed { .. },
             ) => Failure::Transient,
         }
     }

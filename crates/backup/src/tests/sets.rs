@@ -9,23 +9,24 @@ use orca_model::spec::backup::RetentionPolicy;
 use orca_model::volume::VolumeId;
 
 use super::{Fixture, HOST, PAUSE, ScriptedWriters, describe_tree};
-use crate::create::{Creation, Member};
+use crate::create::{CreateRequest, SetMember};
 use crate::repository::BackupError;
 use crate::worker::{JobError, run_job};
 use crate::{Job, Outcome, Task};
 
 impl Fixture {
     /// A request for the fixture's volume and `shop/wal`, labelled as prepared by a `before` command.
-    fn two_volumes(&self) -> Creation {
-        let mut creation = Creation { copied: CopyConsistency::Prepared, pause: PAUSE, ..self.creation(HOST, &[]) };
+    fn two_volumes(&self) -> CreateRequest {
+        let mut creation =
+            CreateRequest { copied: CopyConsistency::Prepared, pause: PAUSE, ..self.creation(HOST, &[]) };
         let volume = "shop/wal".parse().unwrap();
-        creation.volumes.push(Member { volume, directory: self.path("wal"), lineage: None });
+        creation.volumes.push(SetMember { volume, directory: self.path("wal"), lineage: None });
         creation
     }
 
-    fn create_set(&self, creation: Creation, mut writers: ScriptedWriters<'_>) -> Result<Vec<Snapshot>, JobError> {
+    fn create_set(&self, creation: CreateRequest, mut writers: ScriptedWriters<'_>) -> Result<Vec<Snapshot>, JobError> {
         match run_job(Job { access: self.access.clone(), task: Task::Create(creation) }, &mut writers)? {
-            Outcome::Made(snapshots) => Ok(snapshots),
+            Outcome::Created(snapshots) => Ok(snapshots),
             other => panic!("{other:?}"),
         }
     }
@@ -65,7 +66,7 @@ fn all_volumes_have_the_content_of_the_pause_that_succeeded() {
 
     assert_eq!((pauses.get(), snapshots.len(), snapshots[0].at), (2, 2, snapshots[1].at));
     for ((snapshot, expected_tree), name) in snapshots.into_iter().zip(expected_trees).zip(["my-data", "wal"]) {
-        assert_eq!((snapshot.copied, snapshot.why), (CopyConsistency::Frozen, None));
+        assert_eq!((snapshot.copied, snapshot.reason), (CopyConsistency::Frozen, None));
         let into = fixture.path(&format!("restored-{name}"));
         let volume = snapshot.volume;
         let host = HOST.to_owned();
@@ -79,7 +80,7 @@ fn a_set_with_an_unreadable_volume_stores_no_snapshot() {
     let fixture = Fixture::in_directory();
     for pause in [PAUSE, std::time::Duration::ZERO] {
         let error = fixture
-            .create_set(Creation { pause, ..fixture.two_volumes() }, ScriptedWriters::default())
+            .create_set(CreateRequest { pause, ..fixture.two_volumes() }, ScriptedWriters::default())
             .unwrap_err()
             .to_string();
         assert!(error.contains("wal"), "{error}");
@@ -90,7 +91,7 @@ fn a_set_with_an_unreadable_volume_stores_no_snapshot() {
 #[test]
 fn a_volume_is_at_rest_only_if_no_container_appeared_during_the_backup() {
     let fixture = Fixture::in_directory();
-    let at_rest = Creation { copied: CopyConsistency::AtRest, pause: PAUSE, ..fixture.creation(HOST, &[]) };
+    let at_rest = CreateRequest { copied: CopyConsistency::AtRest, pause: PAUSE, ..fixture.creation(HOST, &[]) };
     fixture.create_set(at_rest.clone(), ScriptedWriters::default()).unwrap();
     fixture.create_set(at_rest, ScriptedWriters { before_pause: Some(Box::new(|| {})), on_resume: None }).unwrap();
     assert_eq!(
@@ -103,7 +104,7 @@ fn a_volume_is_at_rest_only_if_no_container_appeared_during_the_backup() {
 fn retention_keeps_the_last_backup_of_a_replaced_volume() {
     let fixture = Fixture::in_directory();
     let create = |id: Option<u64>| {
-        let mut creation = Creation { copied: CopyConsistency::AtRest, ..fixture.creation(HOST, &[]) };
+        let mut creation = CreateRequest { copied: CopyConsistency::AtRest, ..fixture.creation(HOST, &[]) };
         creation.volumes[0].lineage = id.map(|id| Lineage { id: VolumeId(id), generation: 1 });
         fixture.create_set(creation, ScriptedWriters::default()).unwrap().remove(0)
     };

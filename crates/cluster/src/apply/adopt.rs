@@ -37,7 +37,7 @@ impl Change<'_> {
         announcements: Vec<Announcement>,
     ) -> Result<Option<Detail>, Refusal> {
         if parent != self.state.generation {
-            return Err(Refusal::Moved { planned: parent, now: self.state.generation });
+            return Err(Refusal::StalePlan { planned: parent, now: self.state.generation });
         }
         for step in steps {
             let description = cfg!(debug_assertions).then(|| step.clone());
@@ -64,13 +64,13 @@ impl Change<'_> {
             Step::StartMove { service, replica } => self.start_move(&service, replica),
             Step::EndMove { service, replica, failure } => self.end_move(&service, replica, failure),
             Step::Forget { replica } => self.forget(replica),
-            Step::Begin { service, baseline } => self.record_baseline(&service, baseline),
+            Step::StartRollout { service, baseline } => self.record_baseline(&service, baseline),
             Step::Pin { service, revision, digest } => self.pin_digest(&service, revision, &digest),
             Step::StartVerification { service, verification } => self.start_verification(&service, verification),
             Step::PassVerification { service } => self.pass_verification(&service),
-            Step::Try { service, trial } => self.start_trial(&service, trial),
-            Step::Promote { service, because } => self.promote_automatically(&service, &because),
-            Step::GiveUp { service, failure, receipt } => self.abort_rollout(&service, failure, receipt),
+            Step::StartTrial { service, trial } => self.start_trial(&service, trial),
+            Step::Promote { service, reason } => self.promote_automatically(&service, &reason),
+            Step::AbortRollout { service, failure, receipt } => self.abort_rollout(&service, failure, receipt),
             Step::Settle { service, receipt } => self.settle(&service, *receipt),
             Step::Complete { service, revision, after } => self.complete_receipt(&service, revision, after),
             Step::Recover { service } => self.recover(&service),
@@ -81,7 +81,7 @@ impl Change<'_> {
             Step::Run { service, cron, due, replica, next } => {
                 self.start_run(&service, &cron, Run { due, replica }, next)
             }
-            Step::Ran { service, cron, due, ending } => self.finish_run(&service, &cron, due, ending),
+            Step::FinishRun { service, cron, due, end_reason } => self.finish_run(&service, &cron, due, end_reason),
             Step::Skip { service, cron, due, reason, next } => self.skip_run(&service, &cron, due, reason, next),
             Step::AddAttempt { service, purpose, tries } => self.add_attempt(&service, purpose, tries),
             Step::RunDue { service, cron, due, next } => self.run_due(&service, &cron, due, next),
@@ -94,8 +94,8 @@ impl Change<'_> {
             Step::AnnouncePreview { project } => self.announce_preview(&project),
             Step::EndPreview { project } => self.end_preview(&project),
             Step::ForgetPreview { project } => self.forget_preview(&project),
-            Step::Bury { node } => self.mark_dead(node),
-            Step::Revive { node } => self.mark_alive(node),
+            Step::MarkNodeDead { node } => self.mark_dead(node),
+            Step::MarkNodeAlive { node } => self.mark_alive(node),
             Step::SetTunnelKey { node, key } => self.set_tunnel_key(node, key),
             Step::Remove { node } => self.remove_node(node).ok().map(|_| ()),
         }
@@ -104,7 +104,7 @@ impl Change<'_> {
     fn place(&mut self, service: &ServiceName, node: NodeId, state: PlacementState) -> Option<()> {
         let deployed = self.deployed(service)?;
         let revision = deployed.template();
-        if deployed.spec().keeps_data() {
+        if deployed.spec().writes_named_volume() {
             deployed.home = Some(node);
         }
         self.assign_volumes(service, revision, node);
@@ -126,7 +126,7 @@ impl Change<'_> {
     }
 
     fn assign_gpus(&mut self, gpus: Vec<GpuId>) -> Option<()> {
-        let newest = ReplicaId(self.state.replicas_made);
+        let newest = ReplicaId(self.state.replicas_created);
         self.state.placements.get_mut(&newest)?.gpus = gpus;
         Some(())
     }
@@ -134,7 +134,7 @@ impl Change<'_> {
     fn autoscale(&mut self, service: &ServiceName, replicas: u32, load: ReplicaLoad) -> Option<()> {
         let at = self.wall();
         let deployed = self.deployed(service)?;
-        let change = ScalingChange { at, from: deployed.wanted(), to: replicas, load };
+        let change = ScalingChange { at, from: deployed.desired_replicas(), to: replicas, load };
         deployed.autoscaled = Some(Autoscaled { replicas, last_change: Some(change) });
         self.emit(EventKind::Scaled, Some(service), change.to_string());
         Some(())
@@ -173,8 +173,8 @@ impl Change<'_> {
         state: PlacementState,
     ) -> ReplicaId {
         self.note_placement_during_move(service);
-        self.state.replicas_made += 1;
-        let replica = ReplicaId(self.state.replicas_made);
+        self.state.replicas_created += 1;
+        let replica = ReplicaId(self.state.replicas_created);
         let placement = Placement { service: service.clone(), revision, node, since: self.at, state, gpus: Vec::new() };
         self.state.placements.insert(replica, placement);
         replica
@@ -197,9 +197,10 @@ impl Change<'_> {
         let service = placement.service.clone();
         let revision = placement.revision;
         let template = deployed.template();
-        let is_swapped = deployed.spec().is_swapped() || has_exclusive_data || yields_last_gpus;
-        if let Some(rollout) = deployed.rollout.as_mut().filter(|_| is_swapped && revision != template) {
-            rollout.left = rollout.left.or(Some(self.at));
+        let stops_before_replacement =
+            deployed.spec().stops_before_replacement() || has_exclusive_data || yields_last_gpus;
+        if let Some(rollout) = deployed.rollout.as_mut().filter(|_| stops_before_replacement && revision != template) {
+            rollout.downtime_start = rollout.downtime_start.or(Some(self.at));
         }
         if let Some(rollout) = &mut deployed.rollout
             && revision != template
@@ -321,7 +322,9 @@ impl Change<'_> {
         let target = deployed.target;
         let (kind, text) = match receipt.outcome {
             // A revision that has never had a ready replica is not a rollback target. It is evaluated when it starts.
-            Outcome::Done if deployed.wanted() == 0 && !deployed.is_proven() && deployed.spec().job.is_none() => {
+            Outcome::Done
+                if deployed.desired_replicas() == 0 && !deployed.is_proven() && deployed.spec().job.is_none() =>
+            {
                 (EventKind::RolloutDone, format!("{revision} will run at the next start"))
             }
             Outcome::Done => {
@@ -349,7 +352,7 @@ impl Change<'_> {
     fn complete_receipt(&mut self, service: &ServiceName, revision: Revision, after: Window) -> Option<()> {
         let receipt = self.deployed(service)?.receipts.iter_mut().rev().find(|receipt| receipt.revision == revision)?;
         receipt.after = Some(after);
-        receipt.tally = TrafficBaseline::default();
+        receipt.proxy_counters = TrafficBaseline::default();
         Some(())
     }
 
@@ -415,9 +418,9 @@ impl Change<'_> {
         Some(())
     }
 
-    fn finish_run(&mut self, service: &ServiceName, cron: &str, due: Timestamp, ending: RunOutcome) -> Option<()> {
+    fn finish_run(&mut self, service: &ServiceName, cron: &str, due: Timestamp, end_reason: RunOutcome) -> Option<()> {
         let replica = self.schedule_record(service, cron)?.run.take().map(|run| run.replica);
-        self.record_run_outcome(service, cron, LastRun { due, replica, ending })
+        self.record_run_outcome(service, cron, LastRun { due, replica, end_reason })
     }
 
     fn skip_run(
@@ -429,7 +432,11 @@ impl Change<'_> {
         next: Option<Timestamp>,
     ) -> Option<()> {
         self.schedule_record(service, cron)?.next = next;
-        self.record_run_outcome(service, cron, LastRun { due, replica: None, ending: RunOutcome::Skipped { reason } })
+        self.record_run_outcome(
+            service,
+            cron,
+            LastRun { due, replica: None, end_reason: RunOutcome::Skipped { reason } },
+        )
     }
 
     /// Records and reports the outcome of a run. A repeated outcome is reported only periodically, so that a job that
@@ -438,11 +445,13 @@ impl Change<'_> {
         let at = self.at;
         let record = self.schedule_record(service, cron)?;
 
-        let is_repeated =
-            record.last.as_ref().is_some_and(|before| discriminant(&before.ending) == discriminant(&last.ending));
-        let LastRun { due, replica, ending } = &last;
+        let is_repeated = record
+            .last
+            .as_ref()
+            .is_some_and(|before| discriminant(&before.end_reason) == discriminant(&last.end_reason));
+        let LastRun { due, replica, end_reason } = &last;
         let on_replica = replica.map(|replica| format!(" on {replica}")).unwrap_or_default();
-        let (kind, summary) = match ending {
+        let (kind, summary) = match end_reason {
             RunOutcome::Done => (EventKind::ScheduleRan, format!("ran{on_replica}")),
             RunOutcome::Failed { reason } => (EventKind::ScheduleFailed, format!("failed{on_replica}: {reason}")),
             RunOutcome::Skipped { reason } => (EventKind::ScheduleSkipped, format!("skipped: {reason}")),
@@ -452,12 +461,12 @@ impl Change<'_> {
         };
         let mut text = format!("`{cron}` due at {}: {summary}", due.to_minute());
         record.last = Some(last);
-        if is_repeated && at.since(record.told) < REPEATED_OUTCOME_INTERVAL {
-            record.untold += 1;
+        if is_repeated && at.since(record.last_reported_at) < REPEATED_OUTCOME_INTERVAL {
+            record.unreported_runs += 1;
             return Some(());
         }
-        record.told = at;
-        match std::mem::take(&mut record.untold) {
+        record.last_reported_at = at;
+        match std::mem::take(&mut record.unreported_runs) {
             0 => {}
             unreported if is_repeated => text.push_str(&format!(" ({unreported} earlier runs had the same result)")),
             unreported => text.push_str(&format!(" ({unreported} earlier runs had a different result)")),

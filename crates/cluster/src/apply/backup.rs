@@ -1,6 +1,6 @@
 //! Records the results of backup operations.
 
-use orca_model::backup::{BackupFailure, BackupUpdate, Drill, Schedulable, Snapshot, WHY_LENGTH_MAX};
+use orca_model::backup::{BackupFailure, BackupUpdate, Drill, FAILURE_MESSAGE_LENGTH_MAX, Schedulable, Snapshot};
 use orca_model::command::{Detail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::spec::Settings;
@@ -11,7 +11,7 @@ const STATE: &str = "the cluster state";
 
 fn drill_event(subject: &str, drill: &Drill) -> (EventKind, String) {
     match drill {
-        Drill { why: Some(reason), .. } => {
+        Drill { reason: Some(reason), .. } => {
             (EventKind::BackupFailed, format!("the backup of {subject} cannot be restored: {reason}"))
         }
         Drill { snapshot, took_ms, .. } => {
@@ -32,24 +32,29 @@ impl Change<'_> {
             BackupUpdate::Stopping(services) => backups.stopped = services,
             BackupUpdate::Resume => self.resume_restored(),
             BackupUpdate::Key(key) => backups.key = Some(key),
-            BackupUpdate::Begin { what: task, at } => _ = backups.begun.insert(task, at),
-            BackupUpdate::Made(mut snapshot) => {
-                snapshot.why = snapshot.why.as_deref().map(truncate_reason);
-                let text = format!("{} backed up as {}, {}", snapshot.volume, snapshot.short_id(), snapshot.manner());
+            BackupUpdate::MarkHandled { operation: task, at } => _ = backups.handled_until.insert(task, at),
+            BackupUpdate::Created(mut snapshot) => {
+                snapshot.reason = snapshot.reason.as_deref().map(truncate_reason);
+                let text = format!(
+                    "{} backed up as {}, {}",
+                    snapshot.volume,
+                    snapshot.short_id(),
+                    snapshot.describe_consistency()
+                );
                 let record = backups.volumes.entry(snapshot.volume.clone()).or_default();
                 record.last = Some(snapshot);
                 record.failure = None;
                 record.lost = false;
-                self.emit(EventKind::BackupMade, None, text);
+                self.emit(EventKind::BackupCreated, None, text);
             }
-            BackupUpdate::Failed { volume, why: reason } => {
+            BackupUpdate::Failed { volume, reason } => {
                 let reason = truncate_reason(&reason);
                 let text = format!("{volume} was not backed up: {reason}");
-                backups.volumes.entry(volume).or_default().failure = Some(BackupFailure { at: now, why: reason });
+                backups.volumes.entry(volume).or_default().failure = Some(BackupFailure { at: now, reason });
                 self.emit(EventKind::BackupFailed, None, text);
             }
             BackupUpdate::Drilled { volume, mut drill } => {
-                if let Some(reason) = &mut drill.why {
+                if let Some(reason) = &mut drill.reason {
                     *reason = truncate_reason(reason);
                 }
                 let (kind, text) = drill_event(&volume.to_string(), &drill);
@@ -69,20 +74,20 @@ impl Change<'_> {
                 }
                 self.emit(EventKind::BackupRestored, Some(&service), format!("restored {}", restored.join(", ")));
             }
-            BackupUpdate::StateMade(backup) => {
+            BackupUpdate::StateCreated(backup) => {
                 let text = format!("{STATE} backed up as {}", backup.short_id());
                 backups.state.last = Some(backup);
                 backups.state.failure = None;
-                self.emit(EventKind::BackupMade, None, text);
+                self.emit(EventKind::BackupCreated, None, text);
             }
-            BackupUpdate::StateFailed { why: reason } => {
+            BackupUpdate::StateFailed { reason } => {
                 let reason = truncate_reason(&reason);
                 let text = format!("{STATE} was not backed up: {reason}");
-                backups.state.failure = Some(BackupFailure { at: now, why: reason });
+                backups.state.failure = Some(BackupFailure { at: now, reason });
                 self.emit(EventKind::BackupFailed, None, text);
             }
             BackupUpdate::StateDrilled(mut drill) => {
-                if let Some(reason) = &mut drill.why {
+                if let Some(reason) = &mut drill.reason {
                     *reason = truncate_reason(reason);
                 }
                 let (kind, text) = drill_event(STATE, &drill);
@@ -122,8 +127,8 @@ impl Change<'_> {
         for (index, task) in [Schedulable::Backup, Schedulable::Drill].into_iter().enumerate() {
             if old[index] != new[index] {
                 match &new[index] {
-                    Some(_) => _ = self.state.backups.begun.insert(task, now),
-                    None => _ = self.state.backups.begun.remove(&task),
+                    Some(_) => _ = self.state.backups.handled_until.insert(task, now),
+                    None => _ = self.state.backups.handled_until.remove(&task),
                 }
             }
         }
@@ -137,7 +142,7 @@ fn schedules(settings: &Settings) -> [Option<String>; 2] {
 }
 
 fn truncate_reason(reason: &str) -> String {
-    reason.chars().take(WHY_LENGTH_MAX).collect()
+    reason.chars().take(FAILURE_MESSAGE_LENGTH_MAX).collect()
 }
 
 #[cfg(test)]
@@ -199,7 +204,7 @@ mod tests {
         let late = START + 76 * HOUR;
         assert_eq!(state.due_backup(late), Some(Schedulable::Backup));
 
-        update(&mut state, late, BackupUpdate::Begin { what: Schedulable::Backup, at: late });
+        update(&mut state, late, BackupUpdate::MarkHandled { operation: Schedulable::Backup, at: late });
         assert_eq!(state.due_backup(late), None);
         assert_eq!(state.next_backup(late), Some(START + 99 * HOUR));
 
@@ -214,17 +219,17 @@ mod tests {
         let mut state = State::default();
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         let run = START + 3 * HOUR;
-        update(&mut state, run, BackupUpdate::Begin { what: Schedulable::Backup, at: run });
+        update(&mut state, run, BackupUpdate::MarkHandled { operation: Schedulable::Backup, at: run });
         assert_eq!(state.backup_retry(), None);
 
         for (failed, due) in [(1, 31), (31, 62), (600, 1_200), (36_000, 50_400)] {
             let [failed, due] = [failed, due].map(|secs| run + Duration::from_secs(secs));
-            update(&mut state, failed, BackupUpdate::StateFailed { why: "no space".to_owned() });
+            update(&mut state, failed, BackupUpdate::StateFailed { reason: "no space".to_owned() });
             assert_eq!(state.backup_retry(), Some(due));
         }
 
         let backup = StateBackup { id: "01".to_owned(), cluster: "prod".to_owned(), at: run, bytes: 1, added: 1 };
-        update(&mut state, run + 14 * HOUR, BackupUpdate::StateMade(backup));
+        update(&mut state, run + 14 * HOUR, BackupUpdate::StateCreated(backup));
         assert_eq!(state.backup_retry(), None);
     }
 
@@ -233,8 +238,8 @@ mod tests {
         let mut state = State::default();
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         let failed = START + 3 * HOUR;
-        let begin = BackupUpdate::Begin { what: Schedulable::Backup, at: failed + Duration::from_secs(2) };
-        update(&mut state, failed, BackupUpdate::StateFailed { why: "connection refused".to_owned() });
+        let begin = BackupUpdate::MarkHandled { operation: Schedulable::Backup, at: failed + Duration::from_secs(2) };
+        update(&mut state, failed, BackupUpdate::StateFailed { reason: "connection refused".to_owned() });
         update(&mut state, failed, begin.clone());
         assert_eq!(state.backup_retry(), Some(failed + Duration::from_secs(30)));
         apply(&mut state, failed, Command::SetSettings(Box::default()));
@@ -250,7 +255,7 @@ mod tests {
         apply(&mut state, START, Command::SetSettings(Box::new(both)));
         assert_eq!(state.due_backup(START + 2 * HOUR), Some(Schedulable::Backup));
         // That took an hour and a half, and the next one is due again.
-        update(&mut state, START, BackupUpdate::Begin { what: Schedulable::Backup, at: START + 2 * HOUR });
+        update(&mut state, START, BackupUpdate::MarkHandled { operation: Schedulable::Backup, at: START + 2 * HOUR });
         assert_eq!(state.due_backup(START + 4 * HOUR), Some(Schedulable::Drill));
     }
 
@@ -300,9 +305,9 @@ mod tests {
     fn a_failure_shows_until_the_next_backup_and_a_failed_drill_until_the_next_drill() {
         let mut state = State::default();
         let volume: orca_model::backup::VolumeName = "shop/data".parse().unwrap();
-        let why = "x".repeat(2 * WHY_LENGTH_MAX);
-        update(&mut state, START, BackupUpdate::Failed { volume: volume.clone(), why });
-        assert_eq!(state.backups.volumes[&volume].trouble().map(str::len), Some(WHY_LENGTH_MAX));
+        let why = "x".repeat(2 * FAILURE_MESSAGE_LENGTH_MAX);
+        update(&mut state, START, BackupUpdate::Failed { volume: volume.clone(), reason: why });
+        assert_eq!(state.backups.volumes[&volume].current_error().map(str::len), Some(FAILURE_MESSAGE_LENGTH_MAX));
 
         let backup = Snapshot {
             id: "0123456789abcdef".to_owned(),
@@ -312,20 +317,20 @@ mod tests {
             added: 1,
             resized: Vec::new(),
             copied: CopyConsistency::InUse,
-            why: None,
+            reason: None,
             origin: None,
         };
 
-        update(&mut state, START, BackupUpdate::Made(backup.clone()));
-        assert_eq!(state.backups.volumes[&volume].trouble(), None);
-        let drill = Drill { at: START, snapshot: None, took_ms: 5, why: Some("broken".to_owned()) };
+        update(&mut state, START, BackupUpdate::Created(backup.clone()));
+        assert_eq!(state.backups.volumes[&volume].current_error(), None);
+        let drill = Drill { at: START, snapshot: None, took_ms: 5, reason: Some("broken".to_owned()) };
         update(&mut state, START, BackupUpdate::Drilled { volume: volume.clone(), drill });
-        update(&mut state, START, BackupUpdate::Made(backup.clone()));
-        assert_eq!(state.backups.volumes[&volume].trouble(), Some("broken"));
+        update(&mut state, START, BackupUpdate::Created(backup.clone()));
+        assert_eq!(state.backups.volumes[&volume].current_error(), Some("broken"));
 
-        let drill = Drill { at: START, snapshot: Some((backup.id, START)), took_ms: 1_500, why: None };
+        let drill = Drill { at: START, snapshot: Some((backup.id, START)), took_ms: 1_500, reason: None };
         update(&mut state, START, BackupUpdate::Drilled { volume: volume.clone(), drill });
-        assert_eq!(state.backups.volumes[&volume].trouble(), None);
+        assert_eq!(state.backups.volumes[&volume].current_error(), None);
 
         let last = state.events.back().unwrap();
         assert_eq!(last.kind, EventKind::BackupDrilled);
@@ -335,8 +340,8 @@ mod tests {
     #[test]
     fn the_clusters_own_state_is_recorded_like_a_volume() {
         let mut state = State::default();
-        update(&mut state, START, BackupUpdate::StateFailed { why: "no space".to_owned() });
-        assert_eq!(state.backups.state.trouble(), Some("no space"));
+        update(&mut state, START, BackupUpdate::StateFailed { reason: "no space".to_owned() });
+        assert_eq!(state.backups.state.current_error(), Some("no space"));
 
         let backup = StateBackup {
             id: "0123456789abcdef".to_owned(),
@@ -346,9 +351,9 @@ mod tests {
             added: 1,
         };
 
-        update(&mut state, START, BackupUpdate::StateMade(backup.clone()));
-        assert_eq!(state.backups.state.trouble(), None);
-        let drill = Drill { at: START, snapshot: Some((backup.id, START)), took_ms: 10, why: None };
+        update(&mut state, START, BackupUpdate::StateCreated(backup.clone()));
+        assert_eq!(state.backups.state.current_error(), None);
+        let drill = Drill { at: START, snapshot: Some((backup.id, START)), took_ms: 10, reason: None };
         update(&mut state, START, BackupUpdate::StateDrilled(drill));
         let last = state.events.back().unwrap();
         assert_eq!(last.text, "the cluster state is restorable as of 2026-01-01 00:00 UTC; restoring took 1 s");

@@ -22,17 +22,17 @@ impl Change<'_> {
         match update {
             CertificateUpdate::Own(own) => certificates.own = Some(own),
             CertificateUpdate::Account(account) => certificates.account = Some(account),
-            CertificateUpdate::Begin { host } => {
+            CertificateUpdate::StartOrder { host } => {
                 let record = certificates.hosts.entry(host).or_default();
-                record.order = Some(Order { begun: now, challenge: None });
-                record.asked = false;
+                record.order = Some(Order { started_at: now, challenge: None });
+                record.retry_requested = false;
             }
-            CertificateUpdate::Show { host, challenge }
+            CertificateUpdate::PublishChallenge { host, challenge }
                 if challenge.token.len() + challenge.authorization.len() > CHALLENGE_BYTES_MAX =>
             {
                 self.fail_certificate(host, too_large(now, "the certificate authority's challenge"));
             }
-            CertificateUpdate::Show { host, challenge } => {
+            CertificateUpdate::PublishChallenge { host, challenge } => {
                 let order = certificates.hosts.get_mut(&host).and_then(|record| record.order.as_mut());
                 order.ok_or(Refusal::NoOrder { host })?.challenge = Some((challenge, generation));
             }
@@ -60,7 +60,7 @@ impl Change<'_> {
             CertificateUpdate::Fail { host, failure } => self.fail_certificate(host, failure),
             // A host without a record has never failed, so it has no backoff.
             CertificateUpdate::Retry { host } => match certificates.hosts.get_mut(&host) {
-                Some(record) if !record.asked => record.asked = true,
+                Some(record) if !record.retry_requested => record.retry_requested = true,
                 Some(_) | None => return Ok(None),
             },
             CertificateUpdate::Forget { host } => {
@@ -106,7 +106,7 @@ impl Change<'_> {
                 record.failures.clear();
             }
             // This does not trigger an order for a valid certificate.
-            record.asked |= !record.failures.is_empty();
+            record.retry_requested |= !record.failures.is_empty();
         }
     }
 
@@ -117,7 +117,7 @@ impl Change<'_> {
         }
         for record in self.state.certificates.hosts.values_mut() {
             let has_failed = record.last_failure().is_some_and(|failure| failure.problem == Problem::Other);
-            record.asked |= has_failed;
+            record.retry_requested |= has_failed;
         }
     }
 }
@@ -181,9 +181,9 @@ mod tests {
     fn a_challenge_is_shown_from_the_generation_that_has_it() {
         let mut world = World::default();
         let challenge = Challenge { token: "t".to_owned(), authorization: "t.k".to_owned() };
-        let show = CertificateUpdate::Show { host: HOST.to_owned(), challenge: challenge.clone() };
+        let show = CertificateUpdate::PublishChallenge { host: HOST.to_owned(), challenge: challenge.clone() };
         assert!(matches!(world.update(show.clone()), Applied::Refused(Refusal::NoOrder { .. })));
-        world.update(CertificateUpdate::Begin { host: HOST.to_owned() });
+        world.update(CertificateUpdate::StartOrder { host: HOST.to_owned() });
         let Applied::Done { generation, .. } = world.update(show) else { panic!("it is refused") };
         assert_eq!(world.record().order.as_ref().unwrap().challenge, Some((challenge, generation)));
         world.update(issued("PEM"));
@@ -199,9 +199,9 @@ mod tests {
         assert_eq!(world.record().failures.len(), FAILURES_KEPT);
         assert!(world.record().failures.iter().all(|failure| failure.detail.chars().count() == DETAIL_LENGTH_MAX));
 
-        world.update(CertificateUpdate::Begin { host: HOST.to_owned() });
+        world.update(CertificateUpdate::StartOrder { host: HOST.to_owned() });
         let challenge = Challenge { token: "t".repeat(CHALLENGE_BYTES_MAX), authorization: "k".to_owned() };
-        world.update(CertificateUpdate::Show { host: HOST.to_owned(), challenge });
+        world.update(CertificateUpdate::PublishChallenge { host: HOST.to_owned(), challenge });
         world.update(issued(&"x".repeat(CHAIN_BYTES_MAX + 1)));
         assert_eq!((&world.record().order, &world.record().issued), (&None, &None));
     }
@@ -218,12 +218,12 @@ mod tests {
         world.apply(set_acme("a@example.com", None));
         world.fail(Problem::Rejected, "that address is no good");
         world.apply(set_acme("b@example.com", None));
-        assert!(world.record().asked);
+        assert!(world.record().retry_requested);
         world.apply(set_acme("b@example.com", Some("https://ca.example.com/dir")));
         assert!(world.record().failures.is_empty());
         world.update(issued("PEM"));
         world.apply(set_acme("c@example.com", Some("https://ca.example.com/dir")));
-        assert!(!world.record().asked);
+        assert!(!world.record().retry_requested);
     }
 
     #[test]

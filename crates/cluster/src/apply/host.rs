@@ -39,7 +39,7 @@ pub fn check(state: &State, service: &ServiceName, spec: &Service) -> Result<(),
                 let covering_host = Box::new(covering_host);
                 let service = service.clone();
                 let owner = owner.clone();
-                return Err(Refusal::HostTaken { service, host, owner, held: covering_host });
+                return Err(Refusal::HostTaken { service, host, owner, owner_host: covering_host });
             }
             // The project already receives this host's requests, regardless of any wildcard above it.
             break;
@@ -65,7 +65,7 @@ fn covering_hosts(host: &Host) -> Vec<Host> {
 
 /// Whether the service receives requests to this host, either now or after a failed rollout.
 fn serves_host(deployed: &Deployed, host: &Host) -> bool {
-    deployed.records_at_stake().any(|record| record.spec.routes.iter().any(|route| route.host == *host))
+    deployed.target_and_fallback_records().any(|record| record.spec.routes.iter().any(|route| route.host == *host))
 }
 
 #[cfg(test)]

@@ -40,21 +40,21 @@ impl Change<'_> {
         if is_job && deployed.stopped {
             return refuse(format!("it is stopped; start it first: orca start {name}"));
         }
-        if is_job && let Some(active) = deployed.attempts.going().next() {
+        if is_job && let Some(active) = deployed.attempts.active().next() {
             return refuse(format!("attempt {} is still active; follow it: orca job logs {name}", active.number));
         }
         if is_job && is_busy(deployed) {
             return refuse("its last run failed and is about to be retried".to_owned());
         }
 
-        let is_contended = !is_job && deployed.spec().is_exclusive() && deployed.wanted() > 0;
+        let is_contended = !is_job && deployed.spec().is_exclusive() && deployed.desired_replicas() > 0;
         let has_host_port = deployed.spec().host.network && deployed.spec().port.is_some();
         // Only a client that attaches shows the notice about omitted volumes.
         if is_contended && (has_host_port || !attached) {
             let conflict = "its replica has a volume or a host port that two containers cannot use at the same time";
             return refuse(format!("{conflict}; run the command in it: orca exec {name} -- CMD"));
         }
-        if deployed.attempts.going().count() >= ACTIVE_ATTEMPTS_MAX {
+        if deployed.attempts.active().count() >= ACTIVE_ATTEMPTS_MAX {
             return refuse(format!("{ACTIVE_ATTEMPTS_MAX} one-off commands are still active, which is the limit"));
         }
 
@@ -75,7 +75,7 @@ impl Change<'_> {
         attempt.input = input;
         attempt.omitted_volumes = omitted_volumes;
         let number = attempt.number;
-        self.emit(EventKind::RunAsked, Some(name), format!("{description} as attempt {number}"));
+        self.emit(EventKind::RunRequested, Some(name), format!("{description} as attempt {number}"));
         Ok(Some(Detail::Attempt(number)))
     }
 
@@ -86,7 +86,7 @@ impl Change<'_> {
             return Ok(None);
         }
         let reason = format!("{} asked for it", self.actor);
-        self.cancel_attempt(name, number, Cancelled::Because { reason });
+        self.cancel_attempt(name, number, Cancelled::Aborted { reason });
         Ok(Some(Detail::None))
     }
 
@@ -116,7 +116,7 @@ impl Change<'_> {
     pub(super) fn place_attempt(&mut self, name: &ServiceName, number: u64, node: NodeId) -> Option<()> {
         let deployed = self.state.services.get_mut(name)?;
         let revision = deployed.attempts.get(number).filter(|attempt| attempt.replica.is_none())?.revision;
-        if deployed.revisions.get(&revision)?.spec.keeps_data() {
+        if deployed.revisions.get(&revision)?.spec.writes_named_volume() {
             deployed.home = Some(node);
         }
         self.assign_volumes(name, revision, node);
@@ -169,6 +169,6 @@ impl Change<'_> {
 
     /// The name of an attempt in events, such as `attempt 7` or `the release command of v3 (attempt 8)`.
     fn describe_attempt(&self, name: &ServiceName, number: u64) -> Option<String> {
-        self.state.services.get(name)?.attempts.get(number).map(Attempt::in_words)
+        self.state.services.get(name)?.attempts.get(number).map(Attempt::describe)
     }
 }

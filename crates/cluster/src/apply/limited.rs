@@ -30,7 +30,7 @@ impl Change<'_> {
 
         let detail = change.execute(command)?;
         let events = change.events;
-        crate::limit::check(limits, self.state, &candidate).map_err(Refusal::TooMuch)?;
+        crate::limit::check(limits, self.state, &candidate).map_err(Refusal::LimitExceeded)?;
         *self.state = candidate;
         self.events = events;
         Ok(detail)
@@ -40,7 +40,7 @@ impl Change<'_> {
 /// Tries a user's command on a copy of the state, and returns the refusal if it would exceed a limit.
 pub fn exceeded_limit(limits: &Limits, state: &State, command: &Command, sizes: &mut ServiceSizes) -> Option<Refusal> {
     // The size of the desired state is checked below, where the sizes of unchanged services are known.
-    let command = Limits { desired_state_bytes: u64::MAX, ..*limits }.hold(command.clone());
+    let command = Limits { desired_state_bytes: u64::MAX, ..*limits }.wrap_command(command.clone());
     if !matches!(command, Command::Limited { .. }) {
         return None;
     }
@@ -50,7 +50,7 @@ pub fn exceeded_limit(limits: &Limits, state: &State, command: &Command, sizes: 
     match candidate.apply(0, entry) {
         Applied::Refused(refusal) => Some(refusal),
         Applied::Done { .. } => {
-            crate::limit::check_desired_state(limits, state, &candidate, sizes).err().map(Refusal::TooMuch)
+            crate::limit::check_desired_state(limits, state, &candidate, sizes).err().map(Refusal::LimitExceeded)
         }
         Applied::Unchanged { .. } => None,
     }

@@ -50,7 +50,7 @@ impl Change<'_> {
             admitted: self.wall(),
             dead: false,
             role,
-            duty: Availability::Serve,
+            availability: Availability::Serve,
             root,
             witness,
         };
@@ -73,19 +73,19 @@ impl Change<'_> {
         availability: Availability,
     ) -> Result<Option<Detail>, Refusal> {
         let is_remaining_server = |(other, node): (&NodeId, &Node)| {
-            *other != id && node.role == NodeRole::Server && node.duty != Availability::Leave
+            *other != id && node.role == NodeRole::Server && node.availability != Availability::Leave
         };
 
         let is_last = !self.state.nodes.iter().any(is_remaining_server);
         let node = self.state.nodes.get_mut(&id).ok_or(Refusal::NoNode(id))?;
-        if node.duty == availability {
+        if node.availability == availability {
             return Ok(None);
         }
         if availability == Availability::Leave && node.role == NodeRole::Server && is_last {
             return Err(Refusal::LastServer(node.name.clone()));
         }
 
-        node.duty = availability;
+        node.availability = availability;
         let name = node.name.clone();
         let text = match availability {
             Availability::Serve => format!("node {name} accepts replicas again"),
@@ -131,8 +131,17 @@ impl Change<'_> {
 /// rescheduled.
 pub fn bootstrap_again(state: &mut State, id: NodeId, node: NewNode, now: Timestamp) {
     let NewNode { name, address, sealing_key, role, token: _, root, witness } = node;
-    let node =
-        Node { name, address, sealing_key, admitted: now, dead: false, role, duty: Availability::Serve, root, witness };
+    let node = Node {
+        name,
+        address,
+        sealing_key,
+        admitted: now,
+        dead: false,
+        role,
+        availability: Availability::Serve,
+        root,
+        witness,
+    };
     state.nodes = BTreeMap::from([(id, node)]);
     state.placements = orca_model::state::Placements::default();
     state.join_tokens = BTreeMap::new();
@@ -178,10 +187,10 @@ mod tests {
             added: 1,
             resized: Vec::new(),
             copied: CopyConsistency::AtRest,
-            why: None,
+            reason: None,
             origin: None,
         };
-        apply(&mut state, Command::Backup(Box::new(BackupUpdate::Made(snapshot.clone()))));
+        apply(&mut state, Command::Backup(Box::new(BackupUpdate::Created(snapshot.clone()))));
         assert_eq!(without_data(&state), []);
 
         let node = NewNode::server("n1", "", SealingPublicKey(Opaque(vec![])));

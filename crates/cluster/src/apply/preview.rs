@@ -125,7 +125,7 @@ impl Change<'_> {
         let at = self.at;
         let preview = self.state.previews.get_mut(project)?;
         preview.announced = true;
-        let remaining = Span(preview.ends().since(at));
+        let remaining = Span(preview.expires_at().since(at));
         let renew_command = format!("orca env create {} --from {}", preview.name, preview.from);
         let text = format!("{project} will be removed in {remaining}, with its volumes; to keep it: {renew_command}");
         self.emit(EventKind::PreviewEnds, None, text);

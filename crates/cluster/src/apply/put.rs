@@ -22,7 +22,7 @@ use orca_model::state::{Direction, Removal, State};
 pub use self::certificates::untrusted;
 pub use self::conflict::conflicts_of;
 use self::conflict::{Rules, find_conflicts};
-pub use self::host_access::{forbidden, taken_away};
+pub use self::host_access::{forbidden, revoked_host_access};
 pub use self::locate::{allow, faults};
 use super::service::{busy_refusal, next_revision};
 use crate::attempts;
@@ -51,7 +51,7 @@ fn preview_with_rules(
     if let Some(planned) = put.if_generation
         && planned != state.generation
     {
-        return Err(Refusal::Moved { planned, now: state.generation });
+        return Err(Refusal::StalePlan { planned, now: state.generation });
     }
 
     let mut conflicts = find_conflicts(rules, state, put, scope);
@@ -64,7 +64,7 @@ fn preview_with_rules(
     let settings = put.settings.as_ref().map(|settings| change::settings(&state.settings, settings));
     let mut outcome = PutOutcome { settings: settings.unwrap_or_default(), ..PutOutcome::default() };
     if let Some(settings) = &put.settings {
-        outcome.taken_away = taken_away(state, settings, Some(put));
+        outcome.revoked_host_access = revoked_host_access(state, settings, Some(put));
     }
 
     for (label, spec) in &put.services {
@@ -118,7 +118,7 @@ fn preview_service(
     };
 
     let cancels_removal = match deployed.removal {
-        Some(Removal { hands_over: true, volumes: false }) if put.recalls => true,
+        Some(Removal { hands_over: true, volumes: false }) if put.cancels_removal => true,
         Some(_) => return Err(Refusal::Removing(name.clone())),
         None => false,
     };
@@ -126,7 +126,7 @@ fn preview_service(
     // While a failed rollout is rolling back, compare with the last requested revision, not the rollback target.
     let is_rolling_back = deployed.rollout.as_ref().is_some_and(|rollout| rollout.direction != Direction::Forward);
     let mut difference = change(deployed.spec(), spec);
-    if let Some((_, old_digest, new_image)) = put.moved(state, name, deployed, spec) {
+    if let Some((_, old_digest, new_image)) = put.find_changed_image(state, name, deployed, spec) {
         let description =
             format!("image changed: {} -> {}", short_digest(&old_digest), short_digest(new_image.digest()));
         difference.note(Effect::Replace, description);
@@ -134,11 +134,11 @@ fn preview_service(
     if attempts::awaits_release(deployed) {
         difference.note(Effect::Replace, "its release command failed and will run again");
     }
-    if state.awaits_in_vain(name, deployed) {
+    if state.awaits_rolled_back_revision(name, deployed) {
         difference.note(Effect::Replace, "its dependency was rolled back, so it is deployed again");
     }
 
-    if difference.is_nothing() && !is_rolling_back && !cancels_removal {
+    if difference.is_empty() && !is_rolling_back && !cancels_removal {
         let rolling_out = deployed.rollout.is_some();
         let proven = deployed.is_proven();
         return Ok(ServiceOutcome::Unchanged { revision: deployed.target, rolling_out, proven });

@@ -19,7 +19,7 @@ impl Change<'_> {
         targets: BTreeMap<ReplicaId, NodeId>,
     ) -> Result<Option<Detail>, Refusal> {
         if parent != self.state.generation {
-            return Err(Refusal::Moved { planned: parent, now: self.state.generation });
+            return Err(Refusal::StalePlan { planned: parent, now: self.state.generation });
         }
 
         let mut moves: BTreeMap<ServiceName, Vec<Move>> = BTreeMap::new();

@@ -16,7 +16,7 @@ pub(super) fn adopt_homes(state: &mut State) {
     let mut adopted = Vec::new();
     for (name, deployed) in &state.services {
         let Some(node) = deployed.home else { continue };
-        for volume in deployed.records_at_stake().flat_map(|record| record.spec.written_volumes()) {
+        for volume in deployed.target_and_fallback_records().flat_map(|record| record.spec.written_volumes()) {
             // A revision that has never become ready may not have created its volume.
             let settled = deployed.settled_record();
             let status = match settled.is_some_and(|record| record.spec.written_volumes().any(|own| own == volume)) {
@@ -96,7 +96,7 @@ impl Change<'_> {
         let waiting: Vec<ServiceName> = self.state.waiting_writers(service).map(|(name, _)| name.clone()).collect();
         for name in waiting {
             if let Some(rollout) = self.state.services.get_mut(&name).and_then(|deployed| deployed.rollout.as_mut()) {
-                rollout.left.get_or_insert(self.at);
+                rollout.downtime_start.get_or_insert(self.at);
             }
         }
     }

@@ -22,7 +22,7 @@ impl Change<'_> {
         // The ciphertext is bound to the version, so the version is chosen beforehand. Two concurrent writers would
         // choose the same one.
         if version != current + 1 {
-            return Err(Refusal::SecretMoved { name });
+            return Err(Refusal::SecretVersionConflict { name });
         }
 
         let Some(key) = self.state.data_keys.get_mut(&value.key) else {
@@ -30,7 +30,7 @@ impl Change<'_> {
         };
 
         key.uses += 1;
-        let last_replica = (self.state.version >= ClusterVersion::V2).then_some(ReplicaId(self.state.replicas_made));
+        let last_replica = (self.state.version >= ClusterVersion::V2).then_some(ReplicaId(self.state.replicas_created));
         let record = SecretRecord { version, value, at: self.wall(), by: self.actor.clone(), last_replica };
         self.emit(EventKind::SecretSet, None, format!("secret {name} set, version {version}"));
         self.state.secrets.insert(name.clone(), record);
@@ -67,7 +67,7 @@ impl Change<'_> {
         }
         let purpose = if rotates { "to re-encrypt its secrets" } else { "for new values" };
         let text = format!("data key {} of {} created {purpose}", id.version, id.scope);
-        self.emit(EventKind::DataKeyMade, None, text);
+        self.emit(EventKind::DataKeyCreated, None, text);
         self.state.data_keys.insert(id, DataKey { key, uses: 0, rotating: rotates });
         Ok(Some(Detail::None))
     }
@@ -98,7 +98,7 @@ impl Change<'_> {
 
     pub(super) fn finish_rotation(&mut self, id: &DataKeyId) -> Result<Option<Detail>, Refusal> {
         if let Some((name, _)) = self.state.older_secrets(id).next() {
-            return Err(Refusal::SecretMoved { name: name.clone() });
+            return Err(Refusal::SecretVersionConflict { name: name.clone() });
         }
 
         let Some(key) = self.state.data_keys.get_mut(id) else {
@@ -128,7 +128,7 @@ impl Change<'_> {
         let scope = key.id.scope.clone();
         for (name, record) in self.state.secrets.iter().filter(|(name, _)| name.scope() == scope) {
             if values.get(name).is_none_or(|value| value.version != record.version) {
-                return Err(Refusal::SecretMoved { name: name.clone() });
+                return Err(Refusal::SecretVersionConflict { name: name.clone() });
             }
         }
 

@@ -108,7 +108,7 @@ mod tests {
 
     /// Puts replica `number` into this state, as of now.
     fn place(state: &mut State, number: u64, to: PlacementState) {
-        state.replicas_made = state.replicas_made.max(number);
+        state.replicas_created = state.replicas_created.max(number);
         let since = Timestamp(state.generation.0);
         let placement =
             Placement { service: web(), revision: Revision(1), node: NodeId(1), since, state: to, gpus: Vec::new() };

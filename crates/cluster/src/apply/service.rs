@@ -156,7 +156,7 @@ impl Change<'_> {
         if let (Some(rollout), None) = (&deployed.rollout, to) {
             let to = rollout.to;
             if deployed.settled.is_none() {
-                return Err(Refusal::NothingBefore(name.clone()));
+                return Err(Refusal::NoEarlierRevision(name.clone()));
             }
             if rollout.direction != Direction::Forward {
                 return Ok(None);
@@ -165,7 +165,7 @@ impl Change<'_> {
                 cause: format!("{} asked for a rollback", self.actor),
                 evidence: Vec::new(),
                 fix: None,
-                asked: true,
+                is_user_requested: true,
             };
             self.start_rollback(name, failure);
             self.emit(EventKind::RolledBack, Some(name), format!("rollout of {to} cancelled"));
@@ -175,7 +175,7 @@ impl Change<'_> {
         // An entry names no revision if there is none to return to, if the rollout has finished since it was proposed, or if
         // an earlier release wrote it.
         let previous = || if version >= ClusterVersion::V2 { deployed.previous() } else { previous_template(deployed) };
-        let to = to.or_else(previous).ok_or_else(|| Refusal::NothingBefore(name.clone()))?;
+        let to = to.or_else(previous).ok_or_else(|| Refusal::NoEarlierRevision(name.clone()))?;
         let Some(record) = deployed.revisions.get(&to) else {
             return Err(Refusal::NoRevision { service: name.clone(), revision: to });
         };
@@ -292,7 +292,7 @@ impl Change<'_> {
             baseline: None,
             replaced: 0,
             cut: 0,
-            left: None,
+            downtime_start: None,
             trial: None,
             verification: None,
         });
@@ -308,7 +308,7 @@ impl Change<'_> {
     pub(super) fn start_rollback(&mut self, name: &ServiceName, failure: RolloutFailure) {
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
         if let (Some(settled), Some(rollout)) = (deployed.settled, &mut deployed.rollout) {
-            rollout.direction = Direction::Back { why: failure };
+            rollout.direction = Direction::Back { reason: failure };
             deployed.target = settled;
         }
     }
@@ -361,7 +361,7 @@ pub fn check_rollback(state: &State, service: &ServiceName, to: Option<Revision>
             deployed.rollout.is_none() && deployed.removal.is_none() && deployed.previous().is_none()
         })
     {
-        return Err(Refusal::NothingBefore(service.clone()));
+        return Err(Refusal::NoEarlierRevision(service.clone()));
     }
 
     let Some(record) = deployed.zip(to).and_then(|(deployed, to)| deployed.revisions.get(&to)) else { return Ok(()) };
@@ -507,7 +507,7 @@ pub(crate) mod tests {
             deployed(&mut state).receipts.push_back(served(Revision(1)));
             apply(&mut state, Command::Restart { service: web(), pull: false });
             settle(&mut state);
-            assert_eq!(check_rollback(&state, &web(), None), Err(Refusal::NothingBefore(web())));
+            assert_eq!(check_rollback(&state, &web(), None), Err(Refusal::NoEarlierRevision(web())));
         }
     }
 
@@ -523,7 +523,7 @@ pub(crate) mod tests {
             deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:2\"\n");
             apply(&mut state, Command::Scale { service: web(), replicas: 3 });
             apply(&mut state, Command::Rollback { service: web(), to: None });
-            assert_eq!((deployed(&mut state).target, deployed(&mut state).wanted()), (Revision(1), expected));
+            assert_eq!((deployed(&mut state).target, deployed(&mut state).desired_replicas()), (Revision(1), expected));
         }
     }
 
@@ -547,7 +547,7 @@ pub(crate) mod tests {
     fn deploy_and_count(state: &mut State, tag: u32, keys: &str) -> u32 {
         deploy(state, "shop", &format!("[[service]]\nname = \"web\"\nimage = \"web:{tag}\"\n{keys}\n"));
         settle(state);
-        deployed(state).wanted()
+        deployed(state).desired_replicas()
     }
 
     #[test]
@@ -559,7 +559,7 @@ pub(crate) mod tests {
         assert_eq!(deploy_and_count(&mut state, 4, "autoscale = { min = 2, max = 20, cpu = 70 }"), 5);
         apply(&mut state, Command::Rollback { service: web(), to: Some(Revision(2)) });
         settle(&mut state);
-        assert_eq!(deployed(&mut state).wanted(), 5);
+        assert_eq!(deployed(&mut state).desired_replicas(), 5);
 
         assert!(check_scale(&state, &web(), 3).unwrap_err().to_string().contains("[service.autoscale]"));
         let scaled = apply(&mut state, Command::Scale { service: web(), replicas: 3 });
@@ -581,7 +581,7 @@ pub(crate) mod tests {
             failure: None,
             gap_ms: None,
             was_ready: false,
-            tally: Default::default(),
+            proxy_counters: Default::default(),
         }
     }
 

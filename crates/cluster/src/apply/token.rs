@@ -2,14 +2,14 @@
 
 use orca_model::command::{Detail, Refusal};
 use orca_model::event::EventKind;
-use orca_model::secret::{TokenId, shown_name};
+use orca_model::secret::{TokenId, display_token_name};
 use orca_model::state::{Role, Token};
 
 use super::Change;
 
 impl Change<'_> {
     pub(super) fn create_token(&mut self, id: TokenId, token: Token) -> Result<Option<Detail>, Refusal> {
-        let name = shown_name(&token.name, id.as_str());
+        let name = display_token_name(&token.name, id.as_str());
         let text = format!("token {id} created for {name} ({:?})", token.role).to_lowercase();
         self.emit(EventKind::TokenCreated, None, text);
         self.state.tokens.insert(id, token);
@@ -31,7 +31,7 @@ impl Change<'_> {
             return Err(Refusal::LastAdmin);
         }
 
-        let name = shown_name(&token.name, id.as_str());
+        let name = display_token_name(&token.name, id.as_str());
         self.state.tokens.remove(id);
         self.emit(EventKind::TokenRevoked, None, format!("token {id} of {name} revoked"));
         Ok(Some(Detail::None))

@@ -20,7 +20,7 @@ impl Change<'_> {
     pub(super) fn raise_version(&mut self, parent: Generation, to: ClusterVersion) -> Result<Option<Detail>, Refusal> {
         // An older node may have joined since the leader decided.
         if parent != self.state.generation {
-            return Err(Refusal::Moved { planned: parent, now: self.state.generation });
+            return Err(Refusal::StalePlan { planned: parent, now: self.state.generation });
         }
         let from = self.state.version;
         if to <= from {
@@ -62,7 +62,7 @@ mod tests {
             let applied = state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
             (applied, state.version.0)
         };
-        assert!(matches!(apply(7, 2), (Applied::Refused(Refusal::Moved { .. }), 1)));
+        assert!(matches!(apply(7, 2), (Applied::Refused(Refusal::StalePlan { .. }), 1)));
         assert!(matches!(apply(0, 2), (Applied::Done { .. }, 2)));
         assert!(matches!(apply(1, 1), (Applied::Unchanged { .. }, 2)));
     }
@@ -70,13 +70,13 @@ mod tests {
     #[test]
     fn a_raise_runs_the_migrations_of_the_versions_that_it_passes_in_order() {
         let migrations: [Migration; 4] = [
-            (ClusterVersion(2), |state| state.replicas_made += 100),
-            (ClusterVersion(3), |state| state.replicas_made += 1),
-            (ClusterVersion(4), |state| state.replicas_made *= 7),
-            (ClusterVersion(5), |state| state.replicas_made += 1_000),
+            (ClusterVersion(2), |state| state.replicas_created += 100),
+            (ClusterVersion(3), |state| state.replicas_created += 1),
+            (ClusterVersion(4), |state| state.replicas_created *= 7),
+            (ClusterVersion(5), |state| state.replicas_created += 1_000),
         ];
         let mut state = State { version: ClusterVersion(2), ..State::default() };
         raise(&mut state, ClusterVersion(4), &migrations);
-        assert_eq!((state.version, state.replicas_made), (ClusterVersion(4), 7));
+        assert_eq!((state.version, state.replicas_created), (ClusterVersion(4), 7));
     }
 }

@@ -47,7 +47,7 @@ impl Change<'_> {
             VolumeUpdate::BeginMove { id, to, destinations } => self.begin_volume_move(id, to, destinations)?,
             VolumeUpdate::StopForMove { id } => self.stop_for_volume_move(id)?,
             VolumeUpdate::FinishMove { id } => self.finish_volume_move(id)?,
-            VolumeUpdate::AbortMove { id, why: reason } => {
+            VolumeUpdate::AbortMove { id, reason } => {
                 return Ok(self.abort_volume_move(id, &reason).then_some(Detail::None));
             }
             VolumeUpdate::ForgetMove { id } => {
@@ -148,7 +148,7 @@ impl Change<'_> {
         }
         for service in users {
             if let Some(deployed) = self.state.services.get_mut(&service)
-                && (deployed.home.is_some() || deployed.spec().keeps_data())
+                && (deployed.home.is_some() || deployed.spec().writes_named_volume())
             {
                 deployed.home = Some(node);
             }

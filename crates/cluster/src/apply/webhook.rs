@@ -8,7 +8,7 @@ use orca_model::version::ClusterVersion;
 use orca_model::webhook::image::TaggedImage;
 use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::{
-    Handled, POLLED, Pending, Polled, Progress, PushOutcome, WEBHOOKS_MAX, Webhook, WebhookTarget, WebhookUpdate,
+    POLLED, Pending, Polled, Progress, PushOutcome, PushResult, WEBHOOKS_MAX, Webhook, WebhookTarget, WebhookUpdate,
 };
 
 use super::Change;
@@ -23,7 +23,7 @@ impl Change<'_> {
                 self.emit(EventKind::WebhookRemoved, None, format!("webhook {} removed", webhook.name));
                 Ok(Some(Detail::None))
             }
-            WebhookUpdate::Take { id, delivery, mut push } => {
+            WebhookUpdate::AcceptPush { id, delivery, mut push } => {
                 let at = self.at;
                 let wall = self.wall();
                 let version = self.state.version;
@@ -32,7 +32,7 @@ impl Change<'_> {
                 let awaits_image = version >= ClusterVersion::V2 && self.follows_tag(&id);
                 let webhook = self.state.webhooks.hooks.get(&id).ok_or_else(|| Refusal::NoWebhook(id.to_string()))?;
                 // Of two concurrent pushes, the second is checked against the result of the first.
-                if self.state.judge_push(webhook, delivery.as_deref(), &push, wall).is_err() {
+                if self.state.check_webhook_push(webhook, delivery.as_deref(), &push, wall).is_err() {
                     return Ok(None);
                 }
                 let webhook = self.webhook(&id)?;
@@ -51,7 +51,7 @@ impl Change<'_> {
                 progress.publish(fingerprint, at);
                 Ok(Some(Detail::None))
             }
-            WebhookUpdate::TakePullRequest { id, event } => {
+            WebhookUpdate::AcceptPullRequest { id, event } => {
                 let at = self.at;
                 let Webhook { repo, branch, progress, .. } = self.webhook(&id)?;
                 if progress.pull_requests.take((&*repo, &*branch), event, at).is_err() {
@@ -63,14 +63,14 @@ impl Change<'_> {
             WebhookUpdate::FinishPullRequest { id, number, since, handled } => {
                 Ok(self.finish_pull_request(&id, number, since, handled))
             }
-            WebhookUpdate::Ask { id: Some(id) } if self.creates_previews(&id) => {
+            WebhookUpdate::RequestSync { id: Some(id) } if self.creates_previews(&id) => {
                 let at = self.at;
                 let progress = &mut self.webhook(&id)?.progress;
                 progress.pull_requests.retry(at);
                 progress.schedule_pull_requests();
                 Ok(Some(Detail::None))
             }
-            WebhookUpdate::Ask { id } => {
+            WebhookUpdate::RequestSync { id } => {
                 let since = self.at;
                 let progress = match &id {
                     Some(id) => &mut self.webhook(id)?.progress,
@@ -136,8 +136,14 @@ impl Change<'_> {
     }
 
     /// The webhook may have been removed meanwhile.
-    fn finish_pull_request(&mut self, id: &TokenId, number: u64, since: Timestamp, handled: Handled) -> Option<Detail> {
-        let handled = Handled { at: self.wall(), ..handled };
+    fn finish_pull_request(
+        &mut self,
+        id: &TokenId,
+        number: u64,
+        since: Timestamp,
+        handled: PushResult,
+    ) -> Option<Detail> {
+        let handled = PushResult { at: self.wall(), ..handled };
         let failed = handled.ending == PushOutcome::Failed;
         let Webhook { name, progress, .. } = self.state.webhooks.hooks.get_mut(id)?;
         let text = format!("{name}: {}", handled.outcome);
@@ -172,9 +178,9 @@ impl Change<'_> {
         &mut self,
         id: Option<&TokenId>,
         since: Option<Timestamp>,
-        handled: Handled,
+        handled: PushResult,
     ) -> Result<Option<Detail>, Refusal> {
-        let handled = Handled { at: self.wall(), ..handled };
+        let handled = PushResult { at: self.wall(), ..handled };
         let text = handled.outcome.clone();
         let version = self.state.version;
         let kind = if handled.ending == PushOutcome::Failed { EventKind::PushFailed } else { EventKind::Pushed };

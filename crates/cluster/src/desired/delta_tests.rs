@@ -11,7 +11,7 @@ use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, LogDestina
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::network::overlay::{CONTAINER_CIDR, Overlay, TunnelKind, TunnelPeer, WireguardKey};
 use orca_model::network::xdp::XdpMode;
-use orca_model::route::{Absence, Certificates, Exposed, RouteKey, Tables, Upstream};
+use orca_model::route::{Certificates, Exposed, NoBackendReason, RouteKey, Tables, Upstream};
 use orca_model::secret::{Opaque, Sealed};
 use orca_model::spec::{ExposedPort, Exposure, Transport};
 use orca_model::volume::scan::DesiredVolumes;
@@ -32,7 +32,7 @@ fn replica(revision: u64) -> Arc<DesiredReplica> {
 fn upstream(seconds: u64) -> Upstream {
     Upstream {
         backends: vec![],
-        absence: Absence::Starting,
+        absence: NoBackendReason::Starting,
         response_timeout: Duration::from_secs(seconds),
         response_head_max: None,
         measured: false,
@@ -85,7 +85,7 @@ fn desired() -> impl Strategy<Value = DesiredState> {
                     chains: secrets.iter().map(|(index, value)| (format!("{index}.test"), value.to_string())).collect(),
                     ..Certificates::default()
                 },
-                neighbours: (secrets.iter())
+                mesh_peers: (secrets.iter())
                     .map(|(id, port)| (NodeId(u64::from(*id)), ([10, 0, 0, *id], u16::from(*port)).into()))
                     .collect(),
                 service_cidr: Ipv4Net::new([10, (tables % 3) as u8, 0, 0].into(), 16).ok(),

@@ -208,7 +208,7 @@ fn snapshot(volume: &str, id: u64, at: u64) -> Snapshot {
         added: 1,
         resized: Vec::new(),
         copied: CopyConsistency::Frozen,
-        why: None,
+        reason: None,
         origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(1) }),
     }
 }

@@ -44,7 +44,7 @@ impl Leader {
             events.iter().rev().find(|event| event.kind == EventKind::ReplicaExited && event.replica == Some(replica));
         // Anything older was announced and has since left the history. Events use the wall clock, and exits use the
         // steady clock.
-        let steady = |event: &Event| self.inventory.clock().when(event.at);
+        let steady = |event: &Event| self.inventory.clock().to_monotonic(event.at);
         let exit = last_exit.map(|event| steady(event)).or_else(|| event::complete_since(events));
         Announced { exit, is_crash_looping: false }
     }
@@ -108,7 +108,7 @@ fn announce(
     }
 
     let is_crash_looping =
-        report.phase != Phase::Ready && report.trouble.is_some() && report.failures >= CRASH_LOOP_AFTER;
+        report.phase != Phase::Ready && report.current_error.is_some() && report.failures >= CRASH_LOOP_AFTER;
     if last.is_crash_looping && report.phase == Phase::Ready {
         last.is_crash_looping = false;
         emit(EventKind::ReplicaRecovered, format!("{id} is ready again"));

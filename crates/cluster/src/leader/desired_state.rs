@@ -9,7 +9,7 @@ use orca_model::id::{DesiredStateVersion, NodeId, ReplicaId};
 use orca_model::route::Tables;
 use orca_model::secret::SecretName;
 use orca_model::spec::VolumeSource;
-use orca_model::spec::image::can_move;
+use orca_model::spec::image::is_mutable_tag;
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::state::{Deployed, Placement, PlacementState, RevisionRecord};
 use orca_model::time::Timestamp;
@@ -188,7 +188,7 @@ impl Leader {
         if let Workload::Container(container) = &mut desired.workload {
             // The planner pins only the current template. Before version 2, nodes cannot copy the image that it chooses.
             container.awaits_digest = container.digest.is_none()
-                && can_move(&container.image)
+                && is_mutable_tag(&container.image)
                 && (container.content.is_none() || container.pull)
                 && placement.revision == deployed.template()
                 && self.state.version >= ClusterVersion::V2;

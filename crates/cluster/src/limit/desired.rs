@@ -10,7 +10,7 @@ use orca_model::desired::{DesiredPhase, Workload};
 use orca_model::gpu::GpuId;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::resource::Memory;
-use orca_model::route::{Absence, Backend, Endpoint, Exposed, Reach, Rewrite, RouteKey, Upstream};
+use orca_model::route::{Backend, BackendLocation, Endpoint, Exposed, NoBackendReason, Rewrite, RouteKey, Upstream};
 use orca_model::secret::SecretName;
 use orca_model::spec::{Protocol, Route};
 use orca_model::state::{Deployed, PlacementState, RevisionRecord, State};
@@ -91,7 +91,7 @@ const HOST_BYTES: u64 = (2 << 10) + CHALLENGE_BYTES_MAX as u64;
 /// Counts the hosts that have a certificate or need one.
 fn certificate_bytes(state: &State) -> u64 {
     let known = &state.certificates.hosts;
-    let new = certificate::wanted(state).into_iter().filter(|host| !known.contains_key(host)).count();
+    let new = certificate::desired_replicas(state).into_iter().filter(|host| !known.contains_key(host)).count();
     (known.len() + new) as u64 * (CHAIN_BYTES_MAX as u64 + HOST_BYTES)
 }
 
@@ -138,7 +138,7 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
         backends: vec![],
         unready: vec![],
         dotted_aliases: kept.iter().flat_map(|record| &record.spec.dotted_aliases).cloned().collect(),
-        absence: Absence::ScaledToZero,
+        absence: NoBackendReason::ScaledToZero,
         response_timeout: Duration::MAX,
         module: false,
         hold: Some(Duration::MAX),
@@ -202,7 +202,7 @@ fn replica_bytes(name: &ServiceName, deployed: &Deployed, template: Revision, ke
     let backend = Backend {
         replica: ReplicaId(u64::MAX),
         revision: Revision(u64::MAX),
-        reach: Reach::Here(SocketAddr::V6(address)),
+        reach: BackendLocation::Local(SocketAddr::V6(address)),
         // A remote replica with its routed IPv4 address is shorter than this local one.
         routed: None,
         weight: u16::MAX,

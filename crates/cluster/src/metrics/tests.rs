@@ -109,7 +109,7 @@ fn a_sample_has_the_requests_of_its_interval_and_the_usage_of_running_replicas()
     world.serve(N2, 10, 5, 100);
     for (id, node, phase) in [(1, N1, Phase::Ready), (2, N2, Phase::Starting), (3, N2, Phase::BackOff)] {
         let usage = ReplicaUsage { memory: Memory(1_000), cpu: Cpu(250) };
-        let replica = ReplicaReport { usage, ..ReplicaReport::bare(web(), Revision(1), phase, START) };
+        let replica = ReplicaReport { usage, ..ReplicaReport::minimal(web(), Revision(1), phase, START) };
         world.reports.get_mut(&node).unwrap().replicas.insert(ReplicaId(id), Arc::new(replica));
     }
     world.step(&[N1, N2]);

@@ -58,7 +58,7 @@ impl Autoscaler {
         // Computed only if a service grows, and shared, so that two services do not count on the same capacity.
         let mut capacity = None;
         for (name, deployed) in &view.state.services {
-            let current = deployed.wanted();
+            let current = deployed.desired_replicas();
             let Some(autoscale) = deployed.spec().autoscale.as_deref().filter(|_| current > 0) else { continue };
             let history = self.services.entry(name.clone()).or_insert(previous.remove(name).unwrap_or_default());
             let demand = history.measure(view, name, autoscale, current);
@@ -142,7 +142,7 @@ fn placeable<'a>(
     desired: u32,
     capacity: &mut Capacity<'a>,
 ) -> u32 {
-    let current = deployed.wanted();
+    let current = deployed.desired_replicas();
     let placed = view.state.placements_of(name).filter(|(_, placement)| {
         placement.revision == deployed.template()
             && matches!(placement.state, PlacementState::Serve | PlacementState::Prepare)

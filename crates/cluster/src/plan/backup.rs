@@ -36,7 +36,7 @@ pub struct PreBackupCommand {
 
 /// Why a service cannot be backed up or restored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BackupObstacle {
+pub enum BackupBlocker {
     #[error("there is no service {0}")]
     NoService(ServiceName),
     #[error("{0} has no volume with backups enabled")]
@@ -61,19 +61,19 @@ fn placed_volumes(state: &State, name: &ServiceName) -> Option<(NodeId, BTreeSet
     let home = |volume: &VolumeName| state.volume_home(&volume.project, &volume.volume);
     let mut volumes = state.backed_up_volumes(name);
     volumes.retain(|volume| home(volume).is_some() && (has_run || !is_new(volume)));
-    let node = home(volumes.iter().min_by_key(|volume| state.backup_hindrance(volume).is_some())?)?;
+    let node = home(volumes.iter().min_by_key(|volume| state.backup_skip_reason(volume).is_some())?)?;
     Some((node, volumes))
 }
 
 /// The batches of all services, or the one that has this service's volumes.
-pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>, BackupObstacle> {
+pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>, BackupBlocker> {
     let state = view.state;
     if let Some(name) = only {
-        state.services.get(name).ok_or_else(|| BackupObstacle::NoService(name.clone()))?;
+        state.services.get(name).ok_or_else(|| BackupBlocker::NoService(name.clone()))?;
         if state.backed_up_volumes(name).is_empty() {
-            return Err(BackupObstacle::NoVolume(name.clone()));
+            return Err(BackupBlocker::NoVolume(name.clone()));
         }
-        placed_volumes(state, name).ok_or_else(|| BackupObstacle::NoHome(name.clone()))?;
+        placed_volumes(state, name).ok_or_else(|| BackupBlocker::NoHome(name.clone()))?;
     }
 
     // An agent of a version 1 cluster runs only one command for each batch.

@@ -35,7 +35,7 @@ pub enum FailureCause<'a> {
     /// No replica was ready for a scheduled run.
     NoReadyReplica,
     /// No node had capacity. `refused` has each node's reason, unless capacity has since become available.
-    NoRoom {
+    NoCapacity {
         refused: Option<&'a BTreeMap<NodeId, NodeRejection>>,
     },
     VolumeUnavailable {
@@ -78,5 +78,5 @@ pub struct RequestCounts {
 /// For tests that do not depend on the wording.
 #[cfg(test)]
 pub(crate) fn explain_by_debug(_: View<'_>, _: &ServiceName, cause: FailureCause<'_>) -> RolloutFailure {
-    RolloutFailure { cause: format!("{cause:?}"), evidence: Vec::new(), fix: None, asked: false }
+    RolloutFailure { cause: format!("{cause:?}"), evidence: Vec::new(), fix: None, is_user_requested: false }
 }

@@ -27,7 +27,7 @@ pub const ORDERS_MAX: usize = 4;
 
 /// The names that need a trusted certificate: those of services, and the cluster's own. A wildcard is written
 /// `*.example.com`.
-pub fn wanted(state: &State) -> BTreeSet<String> {
+pub fn desired_replicas(state: &State) -> BTreeSet<String> {
     let settings = &state.settings;
     if settings.acme_email.is_none() {
         return BTreeSet::new();
@@ -125,7 +125,7 @@ pub fn due(state: &State, wall: Timestamp) -> Vec<String> {
     let concurrency = if account(state).is_some() { ORDERS_MAX } else { 1 };
     let free = concurrency.saturating_sub(under_way(state).count());
     let order = |host: String| Some((order_at(state, &host, wall)?, host));
-    let mut due: Vec<_> = wanted(state).into_iter().filter_map(order).collect();
+    let mut due: Vec<_> = desired_replicas(state).into_iter().filter_map(order).collect();
     due.retain(|(at, _)| *at <= wall);
     due.sort();
 
@@ -173,7 +173,7 @@ pub fn proof(state: &State, host: &str) -> ChallengeKind {
         return ChallengeKind::Dns;
     }
     let record = state.certificates.hosts.get(host);
-    if record.is_some_and(HostCertificate::has_another_port) { ChallengeKind::Tls } else { ChallengeKind::Http }
+    if record.is_some_and(HostCertificate::should_try_other_port) { ChallengeKind::Tls } else { ChallengeKind::Http }
 }
 
 /// The renewal time if the CA suggests none: after two thirds of the certificate's lifetime.
@@ -192,7 +192,7 @@ pub fn renewal_within(start: Timestamp, end: Timestamp, previous: Option<Timesta
 /// The certificates for which the CA can be queried for renewal information: those that it issued and that will be
 /// renewed.
 pub fn renewable(state: &State) -> impl Iterator<Item = (&str, &Issued)> {
-    let issued = wanted(state).into_iter().filter_map(|host| {
+    let issued = desired_replicas(state).into_iter().filter_map(|host| {
         let (host, record) = state.certificates.hosts.get_key_value(&host)?;
         Some((host.as_str(), record.issued.as_ref()?))
     });
@@ -202,7 +202,7 @@ pub fn renewable(state: &State) -> impl Iterator<Item = (&str, &Issued)> {
 /// The hosts to drop: no service uses them, and their certificate has expired. It is kept until then, so that a
 /// redeployed service needs no new order, unless it hides a wildcard that is being renewed.
 pub fn forgotten(state: &State, wall: Timestamp) -> Vec<&str> {
-    let needed = wanted(state);
+    let needed = desired_replicas(state);
     let is_superseded = |host: &str, issued: &Issued| {
         let wildcard = wildcard_of(host).filter(|wildcard| needed.contains(wildcard));
         let other = wildcard.and_then(|wildcard| state.certificates.hosts.get(&wildcard)?.issued.as_ref());
@@ -222,7 +222,7 @@ pub fn forgotten(state: &State, wall: Timestamp) -> Vec<&str> {
 
 /// When the next order is due.
 pub fn deadline(state: &State, wall: Timestamp) -> Option<Timestamp> {
-    wanted(state).into_iter().filter_map(|host| order_at(state, &host, wall)).filter(|at| *at > wall).min()
+    desired_replicas(state).into_iter().filter_map(|host| order_at(state, &host, wall)).filter(|at| *at > wall).min()
 }
 
 /// When an order for this host should start, given the wall-clock time `wall`. `None` while an order is in progress.
@@ -264,5 +264,5 @@ pub fn warnings(state: &State, settings: &Settings) -> Vec<String> {
 pub fn is_shown(view: View<'_>, host: &str) -> bool {
     let order = view.state.certificates.hosts.get(host).and_then(|record| record.order.as_ref());
     let challenge = order.and_then(|order| order.challenge.as_ref());
-    challenge.is_some_and(|(_, generation)| view.acknowledged_by_heard(*generation))
+    challenge.is_some_and(|(_, generation)| view.acknowledged_by_reachable(*generation))
 }

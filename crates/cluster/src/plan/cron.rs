@@ -68,9 +68,9 @@ impl Pass<'_> {
         let service = self.name.clone();
         let now = self.view.wall();
         if let Some(run) = record.run
-            && let Some(ending) = self.run_outcome(cron, run)
+            && let Some(end_reason) = self.run_outcome(cron, run)
         {
-            return vec![Step::Ran { service, cron: cron.to_owned(), due: run.due, ending }];
+            return vec![Step::FinishRun { service, cron: cron.to_owned(), due: run.due, end_reason }];
         }
 
         if let Some(next) = due_after_clock_reset(cron, record, now) {
@@ -131,11 +131,13 @@ impl Pass<'_> {
         let report = self.view.inventory.replica(placement.node, run.replica)?.runs.get(cron)?;
         match &report.state {
             _ if report.due != run.due => None,
-            RunState::Waiting | RunState::Going => None,
+            RunState::Waiting | RunState::Running => None,
             RunState::Done => Some(RunOutcome::Done),
             RunState::Failed { reason } => Some(RunOutcome::Failed { reason: reason.clone() }),
             RunState::TooLate => Some(RunOutcome::Skipped { reason: format!("{} was not ready in time", run.replica) }),
-            RunState::NotBegun { reason } => Some(RunOutcome::Skipped { reason: format!("{}: {reason}", run.replica) }),
+            RunState::NotStarted { reason } => {
+                Some(RunOutcome::Skipped { reason: format!("{}: {reason}", run.replica) })
+            }
             RunState::Unknown => unknown(format!("the agent of {node_name} restarted in the meantime")),
         }
     }
@@ -151,7 +153,7 @@ impl Pass<'_> {
                 && !self.leaving.contains(id)
                 && record.is_some_and(|record| record.spec.schedules.iter().any(|schedule| schedule.cron == cron))
                 && report.is_some_and(|report| report.phase == Phase::Ready)
-                && !self.view.inventory.is_silent(placement.node, self.view.now)
+                && !self.view.inventory.is_unreachable(placement.node, self.view.now)
         });
 
         let is_new = |revision| settled.is_some_and(|record| record.template != revision);
@@ -194,7 +196,7 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
         // The run waits for a replica, at most until the next run is due.
         due => [Some(due + RUN_WITHIN), next_after(cron, due)].into_iter().flatten().filter(|at| *at > wall).min(),
     });
-    deadlines.min().map(|at| (view.inventory.clock().when(at), "a schedule is due"))
+    deadlines.min().map(|at| (view.inventory.clock().to_monotonic(at), "a schedule is due"))
 }
 
 /// The longest tolerated delay of a schedule after the clock was set back. It is shorter for schedules that are due

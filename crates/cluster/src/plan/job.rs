@@ -36,7 +36,7 @@ pub fn next<'a>(
     explain: Explain,
 ) -> Next {
     let mut pass = Pass { view, explain, name, deployed, next: Next::default() };
-    for attempt in deployed.attempts.going() {
+    for attempt in deployed.attempts.active() {
         match attempt.replica {
             None => pass.place(attempt, capacity),
             Some(replica) => pass.monitor(attempt, replica),
@@ -44,7 +44,7 @@ pub fn next<'a>(
     }
 
     let is_job = deployed.spec().job.is_some() && deployed.is_scheduled();
-    if is_job && !deployed.attempts.going().any(Attempt::is_run) {
+    if is_job && !deployed.attempts.active().any(Attempt::is_run) {
         pass.plan_run();
     }
 
@@ -64,16 +64,16 @@ impl<'a> Pass<'a> {
         let service = self.name.clone();
         let number = attempt.number;
         if let Some(reason) = self.obsolete_reason(attempt) {
-            return self.cancel(attempt, Cancelled::Because { reason });
+            return self.cancel(attempt, Cancelled::Aborted { reason });
         }
 
         let Some(record) = self.deployed.revisions.get(&attempt.revision) else {
-            return self.end(attempt, AttemptResult::NotBegun { reason: "its revision no longer exists".to_owned() });
+            return self.end(attempt, AttemptResult::NotStarted { reason: "its revision no longer exists".to_owned() });
         };
         if attempt.is_run() && !record.awaits.is_empty() && attempt.revision != self.deployed.template() {
             // Its dependency may have been rolled back.
             let reason = format!("{} is no longer being deployed", attempt.revision);
-            return self.end(attempt, AttemptResult::NotBegun { reason });
+            return self.end(attempt, AttemptResult::NotStarted { reason });
         }
 
         let is_late = placement_deadline(attempt).is_some_and(|at| self.view.now >= at);
@@ -87,7 +87,7 @@ impl<'a> Pass<'a> {
         if is_late {
             // The caller expects the command to run now, not at an arbitrary later time.
             let reason = "no node had capacity for it in time, or a dependency was not ready".to_owned();
-            return self.end(attempt, AttemptResult::NotBegun { reason });
+            return self.end(attempt, AttemptResult::NotStarted { reason });
         }
 
         if let Some((volume, _)) = self.view.state.unavailable_volume(self.name, &record.spec) {
@@ -109,7 +109,7 @@ impl<'a> Pass<'a> {
                 self.next.steps.push(Step::PlaceAttempt { service, number, node });
                 self.next.steps.extend(capacity.gpu_step());
             }
-            Err(refused) => self.next.waiting.push(Waiting::ForRoom { refused }),
+            Err(refused) => self.next.waiting.push(Waiting::ForCapacity { refused }),
         }
     }
 
@@ -135,11 +135,11 @@ impl<'a> Pass<'a> {
         }
 
         if let Some(reason) = self.obsolete_reason(attempt) {
-            self.cancel(attempt, Cancelled::Because { reason });
+            self.cancel(attempt, Cancelled::Aborted { reason });
         } else if let Some(reason) = report.and_then(|report| self.persistent_start_error(attempt, placement, report)) {
-            self.cancel(attempt, Cancelled::Because { reason });
+            self.cancel(attempt, Cancelled::Aborted { reason });
         } else if !is_dead
-            && !inventory.is_silent(placement.node, now)
+            && !inventory.is_unreachable(placement.node, now)
             && now >= self.completion_deadline(attempt, placement, report)
         {
             self.cancel(attempt, Cancelled::TimedOut { after_secs: self.timeout(attempt).as_secs() });
@@ -154,7 +154,7 @@ impl<'a> Pass<'a> {
         placement: &Placement,
         report: &ReplicaReport,
     ) -> Option<String> {
-        let error = report.trouble.as_ref().filter(|error| error.cause.precedes_start())?;
+        let error = report.current_error.as_ref().filter(|error| error.cause.precedes_start())?;
         if self.view.now < start_deadline(self.deployed, placement) {
             return None;
         }
@@ -189,7 +189,7 @@ impl<'a> Pass<'a> {
 
         match &attempt.purpose {
             AttemptPurpose::Release => {
-                let is_needed = self.deployed.wanted() > 0
+                let is_needed = self.deployed.desired_replicas() > 0
                     && self.deployed.template() == attempt.revision
                     && rollout.as_ref().is_some_and(|rollout| rollout.direction == Direction::Forward);
                 (!is_needed).then(|| format!("{} is no longer being deployed", attempt.revision))
@@ -215,12 +215,12 @@ impl<'a> Pass<'a> {
             return Some(AttemptResult::Cancelled(cancelled.clone()));
         }
 
-        let Some(error) = &report.trouble else {
+        let Some(error) = &report.current_error else {
             return Some(AttemptResult::Unknown { reason: "its container no longer exists".to_owned() });
         };
         let reason = self.describe_start_error(attempt, report, error);
         Some(match error.cause.precedes_start() {
-            true => AttemptResult::NotBegun { reason },
+            true => AttemptResult::NotStarted { reason },
             false => AttemptResult::Unknown { reason },
         })
     }
@@ -251,7 +251,7 @@ impl<'a> Pass<'a> {
         self.view.state.services.iter().any(|(name, other)| {
             name.project == self.name.project
                 && other.spec().depends_on.contains(&self.name.service)
-                && (other.wanted() > 0 || other.attempts.going().any(Attempt::is_run))
+                && (other.desired_replicas() > 0 || other.attempts.active().any(Attempt::is_run))
         })
     }
 
@@ -273,7 +273,7 @@ fn placement_deadline(attempt: &Attempt) -> Option<Timestamp> {
     match attempt.purpose {
         AttemptPurpose::Job { due: None } => None,
         AttemptPurpose::Job { due: Some(_) } | AttemptPurpose::Release | AttemptPurpose::Command { .. } => {
-            Some(attempt.asked + RUN_WITHIN)
+            Some(attempt.requested_at + RUN_WITHIN)
         }
     }
 }
@@ -336,7 +336,7 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
 
 fn service_deadlines(view: View<'_>, deployed: &Deployed) -> Vec<(Timestamp, &'static str)> {
     let retry = next_try(deployed).filter(|_| deployed.is_scheduled()).map(|at| (at, "a run is retried"));
-    let timeouts = deployed.attempts.going().filter_map(|attempt| {
+    let timeouts = deployed.attempts.active().filter_map(|attempt| {
         let Some(replica) = attempt.replica else {
             return placement_deadline(attempt).map(|at| (at, "an attempt's placement times out"));
         };

@@ -26,7 +26,7 @@ impl Outages {
             let has_changed = match deployed.down {
                 true => deployed.removal.is_none() && is_served(view, name),
                 // A rollout has its own notifications.
-                false => deployed.wanted() > 0 && deployed.rollout.is_none() && !is_served(view, name),
+                false => deployed.desired_replicas() > 0 && deployed.rollout.is_none() && !is_served(view, name),
             };
             if !has_changed {
                 continue;

@@ -21,7 +21,7 @@ fn step(view: View<'_>, project: &Label, preview: &Preview) -> Option<Step> {
         Remaining::Services if view.now < preview.announced_from() || view.state.is_permanent_preview(&project()) => {
             None
         }
-        Remaining::Services if view.now >= preview.ends() => Some(Step::EndPreview { project: project() }),
+        Remaining::Services if view.now >= preview.expires_at() => Some(Step::EndPreview { project: project() }),
         Remaining::Services if !preview.announced => Some(Step::AnnouncePreview { project: project() }),
         Remaining::Services => None,
     }
@@ -55,7 +55,7 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
     let previews = previews.filter(|(_, preview)| preview.lifetime != Preview::PERMANENT);
     let deadlines = previews.flat_map(|(_, preview)| {
         let announced = (!preview.announced).then(|| preview.announced_from());
-        [announced, Some(preview.ends())].into_iter().flatten()
+        [announced, Some(preview.expires_at())].into_iter().flatten()
     });
 
     deadlines.filter(|at| *at > view.now).min().map(|at| (at, "a preview expires"))

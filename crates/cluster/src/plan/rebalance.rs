@@ -10,7 +10,7 @@ use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::spec::{PlacementStrategy, Service, VolumeSource};
 use orca_model::state::{Availability, Deployed, Placement, PlacementState};
-use orca_model::status::rebalance::{Fixed, NodeReplicas, PlannedMove, Rebalance, RebalanceObstacle};
+use orca_model::status::rebalance::{NodeReplicas, PlannedMove, Rebalance, RebalanceBlocker, UnmovableReplica};
 
 use super::job;
 use super::schedule::{Capacity, RelocationReason};
@@ -31,13 +31,14 @@ pub fn plan(view: View<'_>) -> Rebalance {
     let mut record_fixed = |replica, placement: &Placement, reason| {
         let service = placement.service.clone();
         let node = state.node_name(placement.node);
-        fixed.push(Fixed { replica, service, node, reason });
+        fixed.push(UnmovableReplica { replica, service, node, reason });
     };
     for (name, deployed) in &state.services {
         let blocker = service_blocker(view, name, deployed);
         for (replica, placement) in state.placements_of(name).filter(|(_, placement)| is_serving(placement)) {
-            let is_drained = state.nodes.get(&placement.node).is_none_or(|node| node.duty != Availability::Serve);
-            match blocker.clone().or(is_drained.then_some(RebalanceObstacle::NodeDrained)) {
+            let is_drained =
+                state.nodes.get(&placement.node).is_none_or(|node| node.availability != Availability::Serve);
+            match blocker.clone().or(is_drained.then_some(RebalanceBlocker::NodeDrained)) {
                 Some(reason) => record_fixed(replica, placement, reason),
                 None => movable.push(Movable { replica, placement, spec: deployed.spec(), node: placement.node }),
             }
@@ -54,7 +55,7 @@ pub fn plan(view: View<'_>) -> Rebalance {
             moves.push(PlannedMove { replica, service: placement.service.clone(), from, to, to_id: node });
         } else if let Some(refused) = capacity.refused_elsewhere(&placement.service, spec, node) {
             let refused = refused.into_iter().map(|(node, rejection)| (state.node_name(node), rejection)).collect();
-            record_fixed(replica, placement, RebalanceObstacle::NoOtherNode(refused));
+            record_fixed(replica, placement, RebalanceBlocker::NoOtherNode(refused));
         }
     }
     let nodes = state.nodes.keys().filter(|id| !state.is_witness(**id)).map(|id| {
@@ -72,41 +73,41 @@ fn is_serving(placement: &Placement) -> bool {
 }
 
 /// Why no replica of this service can move.
-fn service_blocker(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<RebalanceObstacle> {
+fn service_blocker(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<RebalanceBlocker> {
     let spec = deployed.spec();
     if let Some(volume) = spec.volumes.first() {
         return Some(match &volume.source {
-            VolumeSource::Named(name) => RebalanceObstacle::Volume(name.clone()),
-            VolumeSource::Host(path) => RebalanceObstacle::HostPath(path.clone()),
+            VolumeSource::Named(name) => RebalanceBlocker::Volume(name.clone()),
+            VolumeSource::Host(path) => RebalanceBlocker::HostPath(path.clone()),
         });
     }
 
     if let Some((volume, _)) = view.state.detected_volumes(name, spec).next() {
-        return Some(RebalanceObstacle::Volume(volume.volume.clone()));
+        return Some(RebalanceBlocker::Volume(volume.volume.clone()));
     }
 
     let serving: Vec<_> = view.state.placements_of(name).filter(|(_, placement)| is_serving(placement)).collect();
     let blockers = [
-        (spec.placement.node.is_some(), RebalanceObstacle::Pinned),
+        (spec.placement.node.is_some(), RebalanceBlocker::Pinned),
         // Packed replicas would follow the spread ones that leave their node, and the plan would not end.
-        (spec.placement.strategy == PlacementStrategy::Binpack, RebalanceObstacle::Packed),
-        (spec.is_swapped(), RebalanceObstacle::Recreate),
-        (deployed.removal.is_some(), RebalanceObstacle::Removal),
-        (deployed.rollout.is_some(), RebalanceObstacle::Rollout),
+        (spec.placement.strategy == PlacementStrategy::Binpack, RebalanceBlocker::Packed),
+        (spec.stops_before_replacement(), RebalanceBlocker::Recreate),
+        (deployed.removal.is_some(), RebalanceBlocker::Removal),
+        (deployed.rollout.is_some(), RebalanceBlocker::Rollout),
         (
-            serving.len() != deployed.wanted() as usize
+            serving.len() != deployed.desired_replicas() as usize
                 || !serving.iter().all(|(id, placement)| is_ready(view, deployed, *id, placement)),
-            RebalanceObstacle::NotReady,
+            RebalanceBlocker::NotReady,
         ),
     ];
 
     let first = blockers.into_iter().find_map(|(applies, blocker)| applies.then_some(blocker));
-    first.or_else(|| job::missing_dependency(view, name, deployed).map(RebalanceObstacle::Dependency))
+    first.or_else(|| job::missing_dependency(view, name, deployed).map(RebalanceBlocker::Dependency))
 }
 
 fn is_ready(view: View<'_>, deployed: &Deployed, id: ReplicaId, placement: &Placement) -> bool {
     placement.revision == deployed.template()
-        && !view.inventory.is_silent(placement.node, view.now)
+        && !view.inventory.is_unreachable(placement.node, view.now)
         && view.inventory.replica(placement.node, id).is_some_and(|report| report.phase == Phase::Ready)
 }
 

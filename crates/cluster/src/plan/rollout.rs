@@ -124,7 +124,8 @@ pub fn next<'a>(
 
     pass.advance_moves(capacity);
     if let Some(removal) = deployed.removal {
-        let unready = route::awaited(view, tables, name).map(|(route, service)| Waiting::ForTaker { route, service });
+        let unready =
+            route::awaited(view, tables, name).map(|(route, service)| Waiting::ForRouteHandover { route, service });
         match unready.or_else(|| pass.unverified_successor(tables)).filter(|_| !pass.blocks_new_writer()) {
             Some(waiting) => pass.wait(waiting),
             None => pass.remove(removal.volumes),
@@ -168,8 +169,9 @@ impl<'a> Pass<'a> {
         for (id, placement) in self.view.state.placements_of(self.name) {
             let report = self.view.inventory.replica(placement.node, id);
             let lost = self.view.state.nodes.get(&placement.node).is_none_or(|node| node.dead);
-            let unreachable = self.view.inventory.is_silent(placement.node, self.view.now);
-            let availability = self.view.state.nodes.get(&placement.node).map_or(Availability::Serve, |node| node.duty);
+            let unreachable = self.view.inventory.is_unreachable(placement.node, self.view.now);
+            let availability =
+                self.view.state.nodes.get(&placement.node).map_or(Availability::Serve, |node| node.availability);
             let drained = availability != Availability::Serve && !self.is_pinned;
             let lacks_data = self.is_pinned && volume::lacks_data(self.view, id, placement, self.spec);
             let is_current = placement.revision == template && !lacks_data;
@@ -183,8 +185,8 @@ impl<'a> Pass<'a> {
                 }
                 PlacementState::Serve if lost => {
                     // The replica's volume exists only on that node.
-                    let last_heard = self.view.inventory.contact(placement.node);
-                    self.wait(Waiting::ForNode { node: placement.node, last_heard });
+                    let last_contact_at = self.view.inventory.contact(placement.node);
+                    self.wait(Waiting::ForNode { node: placement.node, last_contact_at });
                     self.fresh.push(replica);
                 }
                 PlacementState::Serve if is_current => self.fresh.push(replica),
@@ -216,12 +218,15 @@ impl<'a> Pass<'a> {
 
         // The cached image of a node that cannot reach the registry must not win against another node's pull.
         let is_pulling = reports.iter().any(|(is_unreachable, report)| {
-            !is_unreachable && report.phase == Phase::Pulling && report.digest.is_none() && report.trouble.is_none()
+            !is_unreachable
+                && report.phase == Phase::Pulling
+                && report.digest.is_none()
+                && report.current_error.is_none()
         });
         let resolved = |is_cached: bool| {
             reports
                 .iter()
-                .find_map(|(_, report)| report.digest.clone().filter(|_| report.unasked.is_some() == is_cached))
+                .find_map(|(_, report)| report.digest.clone().filter(|_| report.registry_error.is_some() == is_cached))
         };
 
         let digest = resolved(false).or_else(|| resolved(true).filter(|_| !is_pulling));
@@ -264,18 +269,18 @@ impl<'a> Pass<'a> {
     /// Whether the release command must finish before any other step. If it needs an exclusive resource, the old
     /// replica exits first, and the new one, prepared in the meantime, starts after the command.
     fn awaits_release(&mut self, rollout: &Rollout) -> bool {
-        let is_due = self.deployed.is_unreleased() && self.deployed.wanted() > 0;
+        let is_due = self.deployed.is_unreleased() && self.deployed.desired_replicas() > 0;
         if !is_due || rollout.direction != Direction::Forward || self.is_exclusive && self.awaits_old_replicas() {
             return false;
         }
 
         // Also wait for the release command of a superseded revision to stop.
-        if self.deployed.attempts.going().any(|attempt| attempt.purpose == AttemptPurpose::Release) {
+        if self.deployed.attempts.active().any(|attempt| attempt.purpose == AttemptPurpose::Release) {
             return true;
         }
 
         match self.deployed.attempts.release_of(self.deployed.template()) {
-            Some(attempt) if attempt.asked >= rollout.started => {
+            Some(attempt) if attempt.requested_at >= rollout.started => {
                 if attempt.ended.is_some() {
                     self.abort(
                         rollout,
@@ -308,7 +313,7 @@ impl<'a> Pass<'a> {
             return;
         }
 
-        let desired = self.deployed.wanted() as usize;
+        let desired = self.deployed.desired_replicas() as usize;
         let strategy = self.strategy();
         self.verify(rollout);
         self.start_prepared();
@@ -411,7 +416,7 @@ impl<'a> Pass<'a> {
 
     /// Outside a rollout, maintains the desired number of target replicas, with none on a drained node.
     fn maintain_replicas(&mut self, capacity: &mut Capacity<'a>) {
-        let desired = self.deployed.wanted() as usize;
+        let desired = self.deployed.desired_replicas() as usize;
         if desired > 0 && self.deployed.is_unreleased() {
             // No replica starts if the release command of a first deploy failed.
             let release = self.deployed.attempts.release_of(self.deployed.template());
@@ -460,7 +465,7 @@ impl<'a> Pass<'a> {
                     Some(report) if report.ready_after_ms.is_some() => report.since,
                     Some(_) | None => replica.placement.since,
                 },
-                trouble: replica.report.and_then(|report| report.trouble.clone()),
+                current_error: replica.report.and_then(|report| report.current_error.clone()),
             })
             .collect();
 

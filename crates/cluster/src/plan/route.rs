@@ -37,7 +37,7 @@ use std::sync::Arc;
 
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::network::overlay;
-use orca_model::route::{Backend, Certificates, Exposed, Ingress, Reach, RouteKey, Tables, Upstream};
+use orca_model::route::{Backend, BackendLocation, Certificates, Exposed, Ingress, RouteKey, Tables, Upstream};
 use orca_model::shared::CowMap;
 use orca_model::spec::ExposedPort;
 use orca_model::state::{Availability, Placement, State};
@@ -73,7 +73,7 @@ fn assemble(
         routes,
         services,
         certificates,
-        neighbours: Default::default(),
+        mesh_peers: Default::default(),
         service_cidr,
         xdp,
         exposed,
@@ -145,14 +145,14 @@ pub fn tables_of(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
 
 /// Gives the backends on this node their local addresses.
 fn localize(view: View<'_>, upstream: &mut Arc<Upstream>, node: NodeId) {
-    if !upstream.replicas().any(|backend| backend.reach == Reach::Via(node)) {
+    if !upstream.replicas().any(|backend| backend.reach == BackendLocation::Remote(node)) {
         return;
     }
 
     for backend in Arc::make_mut(upstream).replicas_mut() {
-        if backend.reach == Reach::Via(node) {
+        if backend.reach == BackendLocation::Remote(node) {
             let address = view.inventory.replica(node, backend.replica).and_then(|report| report.address);
-            backend.reach = address.map_or(Reach::Module, Reach::Here);
+            backend.reach = address.map_or(BackendLocation::Module, BackendLocation::Local);
             backend.routed = None;
         }
     }
@@ -163,7 +163,8 @@ fn specialize(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
     let mut own = tables.clone();
     let hidden: Vec<NodeId> =
         view.state.nodes.keys().copied().filter(|other| view.is_hidden_from(*other, node)).collect();
-    let is_hidden = |backend: &Backend| matches!(backend.reach, Reach::Via(other) if hidden.contains(&other));
+    let is_hidden =
+        |backend: &Backend| matches!(backend.reach, BackendLocation::Remote(other) if hidden.contains(&other));
 
     for (name, shared) in &mut own.services {
         if shared.replicas().any(is_hidden)
@@ -176,10 +177,10 @@ fn specialize(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
 
     let others =
         view.state.nodes.iter().filter(|(id, other)| **id != node && (!other.dead || stays_in_mesh(view, **id)));
-    own.neighbours = others.filter_map(|(id, _)| Some((*id, view.inventory.observed(*id)?.facts.mesh?))).collect();
+    own.mesh_peers = others.filter_map(|(id, _)| Some((*id, view.inventory.observed(*id)?.facts.mesh?))).collect();
     own.overlay = view.state.overlay_of(node).map(Arc::new);
     if let Some(ingress) = own.ingress.as_mut().filter(|ingress| ingress.settings.health_path.is_some())
-        && view.state.nodes.get(&node).is_some_and(|node| node.duty != Availability::Serve)
+        && view.state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Serve)
     {
         Arc::make_mut(ingress).is_draining = true;
     }

@@ -112,7 +112,7 @@ impl<'a> Capacity<'a> {
             workers.map(|node| (*node, NodeUsage::empty(view, *node))).collect();
 
         for (name, deployed) in &view.state.services {
-            let mut missing = deployed.wanted() as usize;
+            let mut missing = deployed.desired_replicas() as usize;
             let mut old = Vec::new();
             for (_, placement) in view.state.placements_of(name) {
                 let (Some(usage), Some((spec, stays))) = (nodes.get_mut(&placement.node), spec_of(view, placement))
@@ -185,7 +185,7 @@ impl<'a> Capacity<'a> {
 
     /// Reserves resources for one more replica on this node, or returns why the node cannot take it.
     pub fn place_on(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service) -> Result<(), NodeRejection> {
-        let usage = self.nodes.get(&node).ok_or(NodeRejection::NotHeard)?;
+        let usage = self.nodes.get(&node).ok_or(NodeRejection::Unreachable)?;
         self.check_node(node, usage, (name, spec), &self.volume_nodes(name, spec))?;
         self.reserve_with_gpus(node, name, spec);
         Ok(())
@@ -354,7 +354,7 @@ impl<'a> Capacity<'a> {
             return state.mounted_volumes(name, spec).map(|(_, record)| record.node).chain(new).collect();
         }
 
-        let own = state.services.get(name).and_then(|deployed| deployed.home).filter(|_| spec.keeps_data());
+        let own = state.services.get(name).and_then(|deployed| deployed.home).filter(|_| spec.writes_named_volume());
         let placed = spec.named_volumes().filter_map(|volume| {
             let new = self.volumes.get(&(name.project.clone(), volume.clone())).copied();
             state.volume_home(&name.project, volume).or(new).or_else(|| state.reader_of_volume(name, volume))
@@ -383,9 +383,9 @@ impl<'a> Capacity<'a> {
         volume_nodes: &BTreeSet<NodeId>,
     ) -> Result<&'a Observed, NodeRejection> {
         let View { state, inventory, now, .. } = self.view;
-        let node = state.nodes.get(&id).filter(|node| !node.dead && !inventory.is_silent(id, now));
+        let node = state.nodes.get(&id).filter(|node| !node.dead && !inventory.is_unreachable(id, now));
         let (Some(node), Some(observed)) = (node, inventory.observed(id)) else {
-            return Err(NodeRejection::NotHeard);
+            return Err(NodeRejection::Unreachable);
         };
         if let Some(pin) = &spec.placement.node
             && *pin != node.name
@@ -398,7 +398,7 @@ impl<'a> Capacity<'a> {
         }
 
         let deployed = state.services.get(name);
-        match node.duty {
+        match node.availability {
             Availability::Serve => {}
             // A move off this node has failed, and its services return to their data.
             Availability::Drain | Availability::Leave
@@ -411,7 +411,7 @@ impl<'a> Capacity<'a> {
             if actual != Some(required) {
                 return Err(NodeRejection::Label {
                     key: key.clone(),
-                    wanted: required.clone(),
+                    required: required.clone(),
                     has: actual.map(str::to_owned),
                 });
             }
@@ -423,9 +423,9 @@ impl<'a> Capacity<'a> {
 
         if let (Source::Image(image), Some(deployed)) = (&spec.source, deployed) {
             // Two revisions can have different images of one name.
-            let record = deployed.records_at_stake().find(|record| record.spec == *spec);
-            let record =
-                record.or_else(|| deployed.records_at_stake().find(|record| record.spec.source == spec.source));
+            let record = deployed.target_and_fallback_records().find(|record| record.spec == *spec);
+            let record = record
+                .or_else(|| deployed.target_and_fallback_records().find(|record| record.spec.source == spec.source));
             let record = record.unwrap_or_else(|| deployed.target_record());
             if let Some(local) = &record.local {
                 let required = &local.architecture;
@@ -435,7 +435,7 @@ impl<'a> Capacity<'a> {
                 };
                 // Without a suitable node, the replica is placed and fails immediately, instead of waiting for capacity.
                 if actual != required && self.nodes.keys().any(is_suitable) {
-                    return Err(NodeRejection::Architecture { wanted: required.clone(), has: actual.clone() });
+                    return Err(NodeRejection::Architecture { required: required.clone(), has: actual.clone() });
                 }
             } else if !record.built_on.is_empty() && !record.built_on.contains(&id) {
                 let on = record.built_on.iter().map(|node| state.node_name(*node)).collect();
@@ -448,7 +448,7 @@ impl<'a> Capacity<'a> {
             let free = Memory(observed.facts.memory.0.saturating_sub(usage.memory));
             let total = observed.facts.memory;
             if requested > free {
-                return Err(NodeRejection::Memory { wanted: requested, free, total });
+                return Err(NodeRejection::Memory { required: requested, free, total });
             }
         }
 
@@ -456,7 +456,7 @@ impl<'a> Capacity<'a> {
             let total = observed.facts.cpu;
             let free = Cpu(u32::try_from(u64::from(total.0).saturating_sub(usage.cpu)).unwrap_or(0));
             if requested > free {
-                return Err(NodeRejection::Cpu { wanted: requested, free, total });
+                return Err(NodeRejection::Cpu { required: requested, free, total });
             }
         }
 

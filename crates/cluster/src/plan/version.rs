@@ -21,7 +21,7 @@ pub const RAISE_AFTER: Duration = Duration::from_secs(10);
 
 /// Why a node prevents a raise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum VersionObstacle {
+pub enum VersionBlocker {
     /// It reports an older version.
     Older,
     /// The node is unreachable or restarting, so its version is unknown.
@@ -50,19 +50,19 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
 }
 
 /// The nodes that prevent a raise to this version.
-pub fn obstacles(view: View<'_>, to: ClusterVersion) -> impl Iterator<Item = (NodeId, VersionObstacle)> {
+pub fn obstacles(view: View<'_>, to: ClusterVersion) -> impl Iterator<Item = (NodeId, VersionBlocker)> {
     view.state.nodes.keys().filter_map(move |node| Some((*node, obstacle(view, *node, to)?)))
 }
 
-fn obstacle(view: View<'_>, node: NodeId, to: ClusterVersion) -> Option<VersionObstacle> {
+fn obstacle(view: View<'_>, node: NodeId, to: ClusterVersion) -> Option<VersionBlocker> {
     let View { inventory, now, .. } = view;
     let is_current = inventory.heard(node).is_some_and(|at| now.since(at) < LATE_AFTER);
     match inventory.support(node) {
-        Some(support) if support.version < to => Some(VersionObstacle::Older),
+        Some(support) if support.version < to => Some(VersionBlocker::Older),
         Some(support) if is_current && !inventory.is_restarting(node) => {
-            (now.since(support.since) < RAISE_AFTER).then_some(VersionObstacle::Recent)
+            (now.since(support.since) < RAISE_AFTER).then_some(VersionBlocker::Recent)
         }
-        Some(_) | None => Some(VersionObstacle::Unknown),
+        Some(_) | None => Some(VersionBlocker::Unknown),
     }
 }
 
@@ -81,8 +81,8 @@ pub fn explain(view: View<'_>, to: ClusterVersion) -> Explanation {
         (!names.is_empty()).then(|| names.join(", "))
     };
 
-    let older = names(VersionObstacle::Older);
-    let unknown = names(VersionObstacle::Unknown);
+    let older = names(VersionBlocker::Older);
+    let unknown = names(VersionBlocker::Unknown);
     let causes = [
         older.as_ref().map(|names| format!("an older orca runs on {names}")),
         unknown.as_ref().map(|names| format!("there is no current report from {names}")),

@@ -60,7 +60,7 @@ pub(crate) fn report(view: View<'_>, node: NodeId) -> Option<&VolumeReport> {
 }
 
 fn fresh_report(view: View<'_>, node: NodeId) -> Option<&VolumeReport> {
-    report(view, node).filter(|_| !view.inventory.is_silent(node, view.now))
+    report(view, node).filter(|_| !view.inventory.is_unreachable(node, view.now))
 }
 
 /// Whether the node has yet to report the data that this replica has, or has left behind.
@@ -318,11 +318,11 @@ pub(crate) fn awaited_scan(view: View<'_>, name: &ServiceName, deployed: &Deploy
 
 /// Whether this is a serving container of a one-replica service that a rollout, a drain or a rebalance replaces.
 fn is_being_replaced(state: &State, id: ReplicaId, placement: &Placement, deployed: &Deployed) -> bool {
-    let is_drained = || state.nodes.get(&placement.node).is_some_and(|node| node.duty != Availability::Serve);
+    let is_drained = || state.nodes.get(&placement.node).is_some_and(|node| node.availability != Availability::Serve);
     let moves = || state.moves.get(&placement.service).into_iter().flatten();
     state.has_volume_records()
         && placement.state == PlacementState::Serve
-        && deployed.wanted() == 1
+        && deployed.desired_replicas() == 1
         && !deployed.spec().is_module()
         && (placement.revision != deployed.template()
             || is_drained()

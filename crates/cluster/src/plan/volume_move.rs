@@ -16,7 +16,7 @@ use crate::desired::desired_replica;
 use crate::view::View;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum VolumeMoveObstacle {
+pub enum VolumeMoveBlocker {
     #[error("there is no volume {0}")]
     NoVolume(VolumeName),
     #[error("{volume} is the host directory {path} on {node}, and Orca does not move host directories")]
@@ -56,31 +56,31 @@ fn without_data(status: VolumeStatus) -> &'static str {
 }
 
 /// The move of a volume and its group. Without a target, the least loaded suitable node is chosen.
-pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<MovePlan, VolumeMoveObstacle> {
+pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<MovePlan, VolumeMoveBlocker> {
     let state = view.state;
-    let from = state.volumes.get(volume).ok_or_else(|| VolumeMoveObstacle::NoVolume(volume.clone()))?.node;
+    let from = state.volumes.get(volume).ok_or_else(|| VolumeMoveBlocker::NoVolume(volume.clone()))?.node;
     let group = state.volume_group([volume]);
 
     for name in std::iter::once(volume).chain(&group.volumes) {
         let record = &state.volumes[name];
         if record.status != VolumeStatus::Ready {
-            return Err(VolumeMoveObstacle::NoData { volume: name.clone(), status: record.status });
+            return Err(VolumeMoveBlocker::NoData { volume: name.clone(), status: record.status });
         }
         if record.node != from {
-            return Err(VolumeMoveObstacle::Scattered { one: volume.clone(), other: name.clone() });
+            return Err(VolumeMoveBlocker::Scattered { one: volume.clone(), other: name.clone() });
         }
         if let (Location::Host(path), true) = (&record.location, to != Some(from)) {
             let node = state.node_name(from);
-            return Err(VolumeMoveObstacle::HostDirectory { volume: name.clone(), path: path.clone(), node });
+            return Err(VolumeMoveBlocker::HostDirectory { volume: name.clone(), path: path.clone(), node });
         }
     }
 
     let to = match to {
         Some(to) if to == from => to,
-        _ if !is_reachable(view, from) => return Err(VolumeMoveObstacle::SourceUnreachable(state.node_name(from))),
+        _ if !is_reachable(view, from) => return Err(VolumeMoveBlocker::SourceUnreachable(state.node_name(from))),
         Some(to) => check_target(view, &group, to).map(|()| to)?,
         None => choose_target(view, &group, from)
-            .map_err(|reasons| VolumeMoveObstacle::NoTarget { volume: volume.clone(), reasons })?,
+            .map_err(|reasons| VolumeMoveBlocker::NoTarget { volume: volume.clone(), reasons })?,
     };
 
     let VolumeGroup { volumes, services } = group;
@@ -88,7 +88,7 @@ pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<M
 }
 
 fn is_reachable(view: View<'_>, node: NodeId) -> bool {
-    view.state.nodes.get(&node).is_some_and(|record| !record.dead) && !view.inventory.is_silent(node, view.now)
+    view.state.nodes.get(&node).is_some_and(|record| !record.dead) && !view.inventory.is_unreachable(node, view.now)
 }
 
 fn choose_target(view: View<'_>, group: &VolumeGroup, from: NodeId) -> Result<NodeId, Vec<Unsuitable>> {
@@ -120,10 +120,10 @@ pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(
     }
 
     if !is_reachable(view, to) {
-        return Err(unsuitable(None, NodeRejection::NotHeard));
+        return Err(unsuitable(None, NodeRejection::Unreachable));
     }
 
-    if view.state.nodes[&to].duty != Availability::Serve {
+    if view.state.nodes[&to].availability != Availability::Serve {
         return Err(unsuitable(None, NodeRejection::Drained));
     }
 
@@ -159,7 +159,7 @@ pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(
 pub fn busy_service<'a>(state: &State, services: &'a BTreeSet<ServiceName>) -> Option<&'a ServiceName> {
     services.iter().find(|service| {
         let deployed = state.services.get(service);
-        deployed.is_some_and(|deployed| deployed.rollout.is_some() || deployed.attempts.going().next().is_some())
+        deployed.is_some_and(|deployed| deployed.rollout.is_some() || deployed.attempts.active().next().is_some())
     })
 }
 

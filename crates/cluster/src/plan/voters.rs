@@ -94,7 +94,7 @@ fn successor_of_witness(state: &State, members: &BTreeMap<NodeId, Member>, leade
 }
 
 fn stays(node: &Node) -> bool {
-    match node.duty {
+    match node.availability {
         Availability::Serve | Availability::Drain => true,
         Availability::Leave => false,
     }

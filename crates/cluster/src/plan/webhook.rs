@@ -43,7 +43,7 @@ pub fn pull_result(deployed: &Deployed, revision: Revision) -> PullResult {
 
     match deployed.rollout.as_ref().filter(|rollout| rollout.to == revision).map(|rollout| &rollout.direction) {
         Some(Direction::Forward) => PullResult::Pending,
-        Some(Direction::Back { why }) => PullResult::Failed(why.cause.clone()),
+        Some(Direction::Back { reason: why }) => PullResult::Failed(why.cause.clone()),
         None => PullResult::Unresolved,
     }
 }

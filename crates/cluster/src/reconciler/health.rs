@@ -28,7 +28,7 @@ pub struct Health {
     pub passed_once: bool,
     /// This probe replaced another while the replica was ready, and has not passed yet. A probe that has never passed
     /// cannot take a replica out of service.
-    pub on_trial: bool,
+    pub is_probe_unconfirmed: bool,
     passing: u32,
     failing: u32,
     /// The number of consecutive probes that failed or were slow.
@@ -80,7 +80,7 @@ impl Health {
             kind,
             started: now,
             passed_once: false,
-            on_trial: false,
+            is_probe_unconfirmed: false,
             passing: 0,
             failing: 0,
             tries: 0,
@@ -93,7 +93,7 @@ impl Health {
 
     /// A different probe for a running replica. `ready` is its status under the previous probe.
     pub fn changed(kind: ProbeKind, probe: Probe, ready: bool, now: Timestamp) -> Health {
-        Health { passed_once: ready, on_trial: ready, ..Health::new(kind, probe, now) }
+        Health { passed_once: ready, is_probe_unconfirmed: ready, ..Health::new(kind, probe, now) }
     }
 
     /// Discards all results, because the replica has a new address.
@@ -198,7 +198,7 @@ impl Health {
         }
 
         self.passed_once = true;
-        self.on_trial = false;
+        self.is_probe_unconfirmed = false;
         Verdict::Passed
     }
 
@@ -221,7 +221,7 @@ impl Health {
 
     /// Whether the consecutive failures have reached the threshold.
     pub fn has_failed(&self) -> bool {
-        self.failing >= self.failure_threshold() && !self.on_trial
+        self.failing >= self.failure_threshold() && !self.is_probe_unconfirmed
     }
 
     /// The current series of failed or slow probes, if there is one.
@@ -230,7 +230,7 @@ impl Health {
         let cause = Cause::ProbeFailing {
             purpose: self.kind,
             check: self.check_text(port),
-            saw: self.last.clone()?,
+            probe_failure: self.last.clone()?,
             tries: self.tries,
             for_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
             listening,
@@ -247,7 +247,7 @@ impl Health {
             (Check::Tcp, None) => "connect".to_owned(),
             (Check::Exec(command), _) => format!("`{}`", command.join(" ")),
             (Check::Grpc, _) => "grpc health check".to_owned(),
-            (Check::OfImage, _) => CHECK_OF_IMAGE.to_owned(),
+            (Check::ImageHealthcheck, _) => CHECK_OF_IMAGE.to_owned(),
         }
     }
 }
@@ -260,7 +260,7 @@ pub const CHECK_OF_IMAGE: &str = "HEALTHCHECK of its image";
 /// the check's output.
 fn readiness_of_image() -> Probe {
     Probe {
-        check: Check::OfImage,
+        check: Check::ImageHealthcheck,
         interval: Duration::from_secs(10),
         // The engine's default if the image specifies no timeout.
         timeout: Duration::from_secs(30),

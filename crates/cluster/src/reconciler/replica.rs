@@ -186,7 +186,7 @@ impl Replica {
     }
 
     pub fn desired_phase(&self) -> DesiredPhase {
-        self.desired.as_ref().map_or(DesiredPhase::Stop, |desired| desired.duty)
+        self.desired.as_ref().map_or(DesiredPhase::Stop, |desired| desired.availability)
     }
 
     pub fn is_container(&self) -> bool {
@@ -287,8 +287,8 @@ impl Replica {
     /// Handles the replica's removal from the desired state.
     pub fn retire(&mut self) {
         let Some(desired) = &self.desired else { return };
-        if matches!(desired.duty, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) {
-            self.desired = Some(Arc::new(DesiredReplica { duty: DesiredPhase::Stop, ..(**desired).clone() }));
+        if matches!(desired.availability, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) {
+            self.desired = Some(Arc::new(DesiredReplica { availability: DesiredPhase::Stop, ..(**desired).clone() }));
         }
         if matches!((&self.stage, self.is_container()), (Stage::Pending, false)) {
             self.stage = Stage::Gone;
@@ -364,13 +364,13 @@ impl Replica {
             restarts: self.restarts,
             failures: self.failures,
             last_exit: self.last_exit.clone(),
-            trouble: error.cloned().or_else(|| self.slow_probe_error()),
+            current_error: error.cloned().or_else(|| self.slow_probe_error()),
             usage: self.usage,
             pulled: self.pulled,
-            unasked: self.pull_skip_reason.clone(),
+            registry_error: self.pull_skip_reason.clone(),
             pulling: self.pulling.filter(|_| self.phase() == Phase::Pulling),
             ready_after_ms: self.ready_after_ms,
-            on_trial: matches!(&self.stage, Stage::Running(running) if running.is_on_trial()),
+            is_probe_unconfirmed: matches!(&self.stage, Stage::Running(running) if running.is_on_trial()),
             runs: BTreeMap::new(),
         }
     }

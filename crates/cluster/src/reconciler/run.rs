@@ -73,7 +73,7 @@ impl Runs {
 
     pub fn mark_started(&mut self, replica: ReplicaId, cron: &str, action: ActionId) {
         if let Some(run) = self.all.get_mut(&(replica, cron.to_owned())) {
-            run.state = RunState::Going;
+            run.state = RunState::Running;
             run.action = Some(action);
         }
     }
@@ -118,7 +118,7 @@ pub(super) mod tests {
             datagrams: false,
             service: ServiceName::new(label.clone(), label),
             revision: Revision(1),
-            duty: DesiredPhase::Run,
+            availability: DesiredPhase::Run,
             attach_timeout: None,
             input: None,
             workload: Workload::Module(DesiredModule { path: String::new(), digest: String::new(), limits }),
@@ -171,7 +171,7 @@ pub(super) mod tests {
         assert_eq!(start_due_runs(&mut runs, DUE, true), [DUE]);
 
         runs.set(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
-        assert_eq!((start_due_runs(&mut runs, DUE, true), states(&runs)), (vec![], vec![RunState::Going]));
+        assert_eq!((start_due_runs(&mut runs, DUE, true), states(&runs)), (vec![], vec![RunState::Running]));
 
         let failed = RunState::Failed { reason: "trap".to_owned() };
         runs.record_result(ActionId(DUE.0), failed.clone());
@@ -194,7 +194,7 @@ pub(super) mod tests {
         // The leader repeats the run and adds a new one.
         runs.set(&desired(&[("a", DUE), ("b", DUE)]), &WallClock::default(), DUE);
         assert_eq!(start_due_runs(&mut runs, DUE, true).len(), 1);
-        assert_eq!(states(&runs), [RunState::Unknown, RunState::Going]);
+        assert_eq!(states(&runs), [RunState::Unknown, RunState::Running]);
     }
 
     #[test]

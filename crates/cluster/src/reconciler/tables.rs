@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use orca_model::route::{Reach, Tables};
+use orca_model::route::{BackendLocation, Tables};
 use orca_model::time::Timestamp;
 
 use super::replica::{Replica, Stage};
@@ -87,7 +87,7 @@ fn rerouted_tables(tables: &Tables, rerouted: &Rerouted) -> Tables {
         Arc::make_mut(upstream).backends.retain_mut(|backend| match rerouted.get(&backend.replica) {
             None => true,
             Some(Some(address)) => {
-                backend.reach = Reach::Here(*address);
+                backend.reach = BackendLocation::Local(*address);
                 true
             }
             Some(None) => false,

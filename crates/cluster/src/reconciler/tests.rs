@@ -1,7 +1,7 @@
 use orca_model::desired::{Container, DesiredReplica, RUN_WITHIN};
 use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::report::replica::ProbeFailure;
-use orca_model::route::{Absence, Backend, Reach, Tables, Upstream};
+use orca_model::route::{Backend, BackendLocation, NoBackendReason, Tables, Upstream};
 use orca_model::spec::{Check, HostAccess, SecretsAs, Volume, VolumeSource};
 
 use super::run::tests::job;
@@ -120,11 +120,11 @@ fn add_serving_replica(desired: &mut DesiredState, replica: u64, address: &str) 
     let replica = ReplicaId(replica);
     let service = ServiceName::new(Label::new("shop").unwrap(), Label::new(&format!("web-{replica}")).unwrap());
     let revision = Revision(1);
-    let reach = Reach::Here(address.parse().unwrap());
+    let reach = BackendLocation::Local(address.parse().unwrap());
     let backend = Backend { replica, revision, reach, routed: None, weight: 1, protocol: Default::default() };
     let upstream = Upstream {
         backends: vec![backend],
-        absence: Absence::Failing,
+        absence: NoBackendReason::Failing,
         response_timeout: Duration::from_secs(60),
         module: false,
         response_head_max: None,
@@ -282,7 +282,7 @@ fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner
         let container = format!("orca-shop-web-r{replica}-r{replica}");
         let cause = Cause::Disconnected { network: "orca-shop".to_owned(), container };
         assert_eq!((report.phase, report.address), (Phase::Unready, None));
-        assert_eq!(report.trouble.map(|error| error.cause), Some(cause));
+        assert_eq!(report.current_error.map(|error| error.cause), Some(cause));
     }
     assert!(harness.routed().is_empty());
     // A disconnected replica is not probed, so it is neither marked unhealthy nor restarted.
@@ -307,7 +307,7 @@ fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner
         retry_at,
     );
     assert_eq!(harness.routed(), BTreeMap::from([(1, SECOND.to_owned()), (2, FIRST.to_owned())]));
-    assert_eq!((harness.report(1).phase, harness.report(1).trouble), (Phase::Ready, None));
+    assert_eq!((harness.report(1).phase, harness.report(1).current_error), (Phase::Ready, None));
     assert_eq!(harness.report(1).address, socket(SECOND));
 }
 
@@ -432,7 +432,7 @@ fn tables_that_could_not_be_applied_are_tried_again_and_do_not_hold_up_later_one
 fn tables_are_acknowledged_once_the_predecessor_stops_routing() {
     let now = Timestamp(1_000);
     let mut node = Reconciler::new(Some(desired(1)), now);
-    node.handle_legacy(HandoverCounters { is_choosing: true, ..HandoverCounters::default() }, now);
+    node.handle_legacy(HandoverCounters { is_routing: true, ..HandoverCounters::default() }, now);
     let (id, number) = next_tables(&mut node).unwrap();
     node.handle_finished(id, ActionResult::Applied { number, generation: Generation(1) }, now);
     assert_eq!(node.observed().1, Default::default());
@@ -488,7 +488,7 @@ fn a_module_that_is_never_loaded_does_not_keep_the_others_from_being_served() {
         checkpoint.replicas.insert(ReplicaId(1), Arc::new(job(&[])));
         checkpoint.replicas.extend(other_replica.map(|container| (ReplicaId(2), Arc::new(container))));
         let mut node = Reconciler::new(Some(checkpoint), start);
-        node.handle_legacy(HandoverCounters { is_choosing: predecessor, ..HandoverCounters::default() }, start);
+        node.handle_legacy(HandoverCounters { is_routing: predecessor, ..HandoverCounters::default() }, start);
         let fetch = node.poll_action().expect("the module is fetched");
         assert!(matches!(fetch.task, Task::Fetch { .. }), "{:?}", fetch.task);
         node.handle_timeout(start + ORIENTATION_MAX - Duration::from_millis(1));
@@ -516,14 +516,14 @@ fn discover_with_check(desired: DesiredReplica, start: Timestamp) -> (Reconciler
 fn next_probe(node: &mut Reconciler) -> Option<ActionId> {
     let Action { id, task } = node.poll_action()?;
     let Task::Probe { probe, purpose: ProbeKind::Readiness, .. } = task else { panic!("{task:?}") };
-    assert_eq!(probe.check, Check::OfImage);
+    assert_eq!(probe.check, Check::ImageHealthcheck);
     Some(id)
 }
 
 fn phase_and_cause(node: &Reconciler, id: u64) -> (Phase, Option<Cause>) {
     let (reports, _) = node.observed();
     let report = &reports[&ReplicaId(id)];
-    (report.phase, report.trouble.as_ref().map(|error| error.cause.clone()))
+    (report.phase, report.current_error.as_ref().map(|error| error.cause.clone()))
 }
 
 fn phase_and_exit_code(node: &Reconciler) -> (Phase, Option<i64>) {
@@ -542,8 +542,8 @@ fn the_check_of_an_image_is_the_readiness_probe_of_a_container_that_has_no_other
     let (mut node, probe) = discover_with_check(container(), start);
     node.handle_finished(probe, ActionResult::Probed(Err(failure(1))), start);
     assert_eq!(phase(&node), Phase::Starting);
-    let error = node.observed().0[&ReplicaId(1)].trouble.clone().map(|error| error.cause);
-    let Some(Cause::ProbeFailing { check, saw: observed, .. }) = error else { panic!("{error:?}") };
+    let error = node.observed().0[&ReplicaId(1)].current_error.clone().map(|error| error.cause);
+    let Some(Cause::ProbeFailing { check, probe_failure: observed, .. }) = error else { panic!("{error:?}") };
     assert_eq!((check.as_str(), observed), (health::CHECK_OF_IMAGE, failure(1)));
 
     // The engine reports that the check passes, and later that it fails. Each event triggers an immediate query.
@@ -641,7 +641,9 @@ fn an_unreadable_container_does_not_count_as_removed() {
 fn an_unreadable_container_is_unrouted_and_stopped_before_its_removal() {
     let start = Timestamp(1_000_000);
     let mut checkpoint = desired(1);
-    checkpoint.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { duty: DesiredPhase::Stop, ..container() }));
+    checkpoint
+        .replicas
+        .insert(ReplicaId(1), Arc::new(DesiredReplica { availability: DesiredPhase::Stop, ..container() }));
     let mut node = Reconciler::new(Some(checkpoint), start);
     let (tables, number) = next_tables(&mut node).unwrap();
     node.handle_seen(RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(7, unreadable())]), start);
@@ -665,7 +667,7 @@ fn an_unreadable_container_is_unrouted_and_stopped_before_its_removal() {
 fn run_one_off(checkpoint: bool, condition: Option<Condition>) -> (Reconciler, Vec<String>) {
     let now = Timestamp(1_000_000);
     let mut desired = desired(1);
-    desired.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { duty: DesiredPhase::Once, ..container() }));
+    desired.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { availability: DesiredPhase::Once, ..container() }));
     let mut node = Reconciler::new(checkpoint.then(|| desired.clone()), now);
     node.handle_seen(RuntimeEvent::All(condition.map(|condition| discovered(1, condition)).into_iter().collect()), now);
     node.handle_desired_state(desired, now);

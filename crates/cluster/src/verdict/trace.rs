@@ -83,7 +83,7 @@ pub fn rescale_of(deployed: &Deployed, revision: Revision) -> Option<Revision> {
 
 fn differs_only_in_replicas(earlier: &RevisionRecord, record: &RevisionRecord) -> bool {
     let rescaled = || Service { replicas: record.spec.replicas, ..earlier.spec.clone() };
-    earlier.template == record.template && change(&rescaled(), &record.spec).is_nothing()
+    earlier.template == record.template && change(&rescaled(), &record.spec).is_empty()
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use super::Converter;
 use crate::keys::Section;
 use crate::load::{format_path, join};
 use crate::problem::printable;
-use crate::reader::{Fields, Weight};
+use crate::reader::{Fields, NoteSeverity};
 use crate::secret::{is_secret, is_secret_part};
 use crate::volumes::Source;
 use crate::write::{Item, Table};
@@ -28,7 +28,7 @@ impl Converter<'_> {
             }
             if branch.is_empty() {
                 let text = "the branch `main` is built: for another, append `#BRANCH` to the URL";
-                self.report.note(Weight::Changed, &fields.key("context"), entry.key_span, text);
+                self.report.note(NoteSeverity::Changed, &fields.key("context"), entry.key_span, text);
             }
         } else {
             // The context is relative to the file that specifies it.
@@ -91,7 +91,7 @@ impl Converter<'_> {
                     "`{}` is stored in plain text, in the service and in its image: use the build's `secrets` for a secret",
                     printable(name)
                 );
-                self.report.note(Weight::ToDo, key, *key_span, text);
+                self.report.note(NoteSeverity::ToDo, key, *key_span, text);
             }
 
             converted.push((name.clone(), Item::text(value)));
@@ -120,7 +120,7 @@ impl Converter<'_> {
                 item.map().unwrap_or_default().iter().filter(|entry| entry.key != "source" && entry.key != "target")
             {
                 let text = format!("`{}` is ignored: set it in the Dockerfile's `--mount`", printable(&option.key));
-                self.report.note(Weight::Changed, key, option.key_span, text);
+                self.report.note(NoteSeverity::Changed, key, option.key_span, text);
             }
             converted.push((item.get_string("target").unwrap_or(source), Item::text(reference)));
         }

@@ -7,7 +7,7 @@ use orca_model::spec::device::Device;
 use super::Converter;
 use crate::keys::Section;
 use crate::problem::printable;
-use crate::reader::{Fields, Weight};
+use crate::reader::{Fields, NoteSeverity};
 use crate::secret::is_secret_part;
 use crate::units::{bytes, memory};
 use crate::write::{Item, Table};
@@ -48,7 +48,7 @@ impl Converter<'_> {
             other => {
                 let text =
                     format!("`{}` is not supported: use `orca redeploy` to pull the image again", printable(other));
-                self.report.note(Weight::ToDo, &fields.key("pull_policy"), entry.key_span, text);
+                self.report.note(NoteSeverity::ToDo, &fields.key("pull_policy"), entry.key_span, text);
             }
         }
     }
@@ -74,7 +74,7 @@ impl Converter<'_> {
                 if !rest.is_empty() {
                     let text = "as in Compose, the command ends at the first `;`, `&`, `|`, `<` or `>`: to use them, \
                          run it with `sh -c`";
-                    self.report.note(Weight::ToDo, &fields.key(key), entry.node.span, text);
+                    self.report.note(NoteSeverity::ToDo, &fields.key(key), entry.node.span, text);
                 }
                 Some(words)
             }
@@ -110,7 +110,7 @@ impl Converter<'_> {
             if pairs.len() < original_count {
                 let text = "Orca's proxy replaces Traefik: HTTP routers become `domain` and `routes`, and the labels \
                      are removed";
-                self.report.note(Weight::Changed, &path, entry.key_span, text);
+                self.report.note(NoteSeverity::Changed, &path, entry.key_span, text);
             }
             if !pairs.is_empty() {
                 table.set_table(if key == "labels" { "labels" } else { "extra_hosts" }, pairs);
@@ -140,7 +140,7 @@ impl Converter<'_> {
             if node.text().is_some_and(|text| text.parts.iter().any(is_secret_part)) {
                 let text = "a secret appears here in plain text: service.toml does not support secret \
                          references in this key";
-                self.report.note(Weight::ToDo, path, node.span, text);
+                self.report.note(NoteSeverity::ToDo, path, node.span, text);
             }
             pairs.push((key.clone(), Item::text(text)));
         }
@@ -194,7 +194,7 @@ impl Converter<'_> {
         if let Some(driver) = driver.filter(|driver| !matches!(driver.as_str(), "json-file" | "local")) {
             let remark = Section::Logging.key("driver").map_or("", |key| key.remark);
             let text = format!("`{}`: {remark}", printable(&driver));
-            self.report.note(Weight::ToDo, &logging.key("driver"), entry.key_span, text);
+            self.report.note(NoteSeverity::ToDo, &logging.key("driver"), entry.key_span, text);
         }
 
         let mut log = Vec::new();
@@ -210,7 +210,12 @@ impl Converter<'_> {
                     Some((name, item)) => log.push((name.to_owned(), item)),
                     None => {
                         let text = "not imported: only the size and number of log files can be set";
-                        self.report.note(Weight::ToDo, &format!("{}.{key}", logging.key("options")), *key_span, text);
+                        self.report.note(
+                            NoteSeverity::ToDo,
+                            &format!("{}.{key}", logging.key("options")),
+                            *key_span,
+                            text,
+                        );
                     }
                 }
             }
@@ -250,7 +255,7 @@ impl Converter<'_> {
             }
             Some("bridge" | "default") => {
                 let remark = Section::Service.key("networks").map_or("", |key| key.remark);
-                self.report.note(Weight::NotNeeded, &key, entry.key_span, remark);
+                self.report.note(NoteSeverity::NotNeeded, &key, entry.key_span, remark);
             }
             other => {
                 let mode = printable(other.unwrap_or_default());
@@ -258,7 +263,7 @@ impl Converter<'_> {
                     "`{mode}` is not supported: the service gets its own network namespace and is \
                          reachable by name"
                 );
-                self.report.note(Weight::ToDo, &key, entry.key_span, text);
+                self.report.note(NoteSeverity::ToDo, &key, entry.key_span, text);
             }
         }
     }
@@ -274,7 +279,7 @@ impl Converter<'_> {
         let key = fields.key("networks");
         let Some(networks) = entry.node.map() else { return self.report.expected(&entry.node, "a list or a mapping") };
         let remark = Section::Service.key("networks").map_or("", |key| key.remark);
-        self.report.note(Weight::NotNeeded, &key, entry.key_span, remark);
+        self.report.note(NoteSeverity::NotNeeded, &key, entry.key_span, remark);
 
         for Entry { key: name, node, .. } in networks {
             let mut network = Fields::new(node, Section::ServiceNetwork, &format!("{key}.{name}"), self.report);
@@ -299,7 +304,7 @@ impl Converter<'_> {
                     devices.push(text);
                 } else {
                     let note = format!("`{}` is omitted: only paths below /dev can be mapped", printable(&text));
-                    self.report.note(Weight::ToDo, &fields.key("devices"), item.span, note);
+                    self.report.note(NoteSeverity::ToDo, &fields.key("devices"), item.span, note);
                 }
             }
 

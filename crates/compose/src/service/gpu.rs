@@ -3,7 +3,7 @@
 use orca_config::toml::Kind;
 
 use crate::problem::printable;
-use crate::reader::{Report, Weight};
+use crate::reader::{NoteSeverity, Report};
 use crate::write::Item;
 use crate::yaml::{Entry, Node, Value};
 
@@ -25,7 +25,7 @@ impl Gpus {
     /// Reads `gpus`, which is `all` or a list of requests whose capability `gpu` is implicit.
     pub(super) fn read(entry: &Entry, key: &str, report: &mut Report) -> Gpus {
         if entry.node.text().is_some_and(|text| text.expanded() == "all") {
-            report.note(Weight::Changed, key, entry.key_span, ALL_GPUS_NOTE);
+            report.note(NoteSeverity::Changed, key, entry.key_span, ALL_GPUS_NOTE);
             return Gpus { count: 1, vendor: None };
         }
         Gpus::read_list(entry, key, true, report)
@@ -76,13 +76,13 @@ impl Gpus {
             None if is_gpu => None,
             Some(_) | None => {
                 let text = "only NVIDIA and AMD GPUs can be reserved; list other devices in the service's `devices`";
-                return report.note(Weight::ToDo, key, request.span, text);
+                return report.note(NoteSeverity::ToDo, key, request.span, text);
             }
         };
 
         if vendor.zip(self.vendor).is_some_and(|(new, old)| new != old) {
             return report.note(
-                Weight::ToDo,
+                NoteSeverity::ToDo,
                 key,
                 request.span,
                 "a replica gets GPUs of one vendor; the first is imported",
@@ -92,7 +92,7 @@ impl Gpus {
         self.vendor = self.vendor.or(vendor);
         self.count = self.count.saturating_add(count(request, &ids, key, report));
         if request.get("options").is_some() {
-            report.note(Weight::ToDo, key, request.span, "driver options are not supported");
+            report.note(NoteSeverity::ToDo, key, request.span, "driver options are not supported");
         }
 
         if capabilities
@@ -100,7 +100,7 @@ impl Gpus {
             .any(|capability| !["gpu", "compute", "utility"].contains(&capability.trim_start_matches("nvidia-")))
         {
             let text = "driver capabilities are not imported; set NVIDIA_DRIVER_CAPABILITIES in `env`";
-            report.note(Weight::ToDo, key, request.span, text);
+            report.note(NoteSeverity::ToDo, key, request.span, text);
         }
     }
 }
@@ -114,11 +114,11 @@ fn count(request: &Node, ids: &[String], key: &str, report: &mut Report) -> u64 
             0
         }
         None if !ids.is_empty() && !ids.iter().any(|id| id.ends_with("all")) => {
-            report.note(Weight::Changed, key, request.span, DEVICE_IDS_NOTE);
+            report.note(NoteSeverity::Changed, key, request.span, DEVICE_IDS_NOTE);
             ids.len() as u64
         }
         None | Some("all" | "-1") => {
-            report.note(Weight::Changed, key, request.span, ALL_GPUS_NOTE);
+            report.note(NoteSeverity::Changed, key, request.span, ALL_GPUS_NOTE);
             1
         }
         Some(text) => text.parse().unwrap_or_else(|_| {

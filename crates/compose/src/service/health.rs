@@ -7,7 +7,7 @@ use super::container::unbrace_shell_variables;
 use crate::keys::Section;
 use crate::label;
 use crate::problem::printable;
-use crate::reader::{Fields, Weight};
+use crate::reader::{Fields, NoteSeverity};
 use crate::units::{number, seconds};
 use crate::write::{Item, Table};
 use crate::yaml::{Entry, Node, Value};
@@ -37,20 +37,20 @@ impl Converter<'_> {
 
             if restart == Some(true) {
                 let remark = Section::Dependency.key("restart").map_or("", |key| key.remark);
-                self.report.note(Weight::Changed, &fields.key("restart"), node.span, remark);
+                self.report.note(NoteSeverity::Changed, &fields.key("restart"), node.span, remark);
             }
 
             fields.finish(self.report);
             if !self.names.contains(key) {
                 if self.unselected.contains(key) {
                     let text = "the dependency is ignored: its profile is not selected";
-                    self.report.note(Weight::Changed, &path, *key_span, text);
+                    self.report.note(NoteSeverity::Changed, &path, *key_span, text);
                 } else if is_required {
                     let message = format!("there is no service `{}` in this file", printable(key));
                     self.report.error(*key_span, Kind::Missing, message, None);
                 } else {
                     let text = "the dependency is ignored: it is optional and not defined in this file";
-                    self.report.note(Weight::Changed, &path, *key_span, text);
+                    self.report.note(NoteSeverity::Changed, &path, *key_span, text);
                 }
                 continue;
             }
@@ -58,7 +58,7 @@ impl Converter<'_> {
             let condition = match condition.as_deref() {
                 None | Some("service_started") if self.jobs.contains(key) => {
                     let text = "the dependency is ignored: to wait for a job, use `service_completed_successfully`";
-                    self.report.note(Weight::Changed, &path, *key_span, text);
+                    self.report.note(NoteSeverity::Changed, &path, *key_span, text);
                     continue;
                 }
                 None => "",
@@ -149,7 +149,7 @@ impl Converter<'_> {
         probe.finish(self.report);
         if is_job {
             let text = "a job has no health check: it either succeeds or fails";
-            return self.report.note(Weight::Changed, &key, entry.key_span, text);
+            return self.report.note(NoteSeverity::Changed, &key, entry.key_span, text);
         }
 
         if is_off {
@@ -158,7 +158,7 @@ impl Converter<'_> {
                 None => {
                     let text = "the image's HEALTHCHECK still applies: to override it, set `port` and \
                              `readiness = { tcp = true }`";
-                    self.report.note(Weight::ToDo, &key, entry.key_span, text);
+                    self.report.note(NoteSeverity::ToDo, &key, entry.key_span, text);
                 }
             }
         } else if entries.first().is_some_and(|(name, _)| name == "exec") {
@@ -166,7 +166,7 @@ impl Converter<'_> {
         } else if !entries.is_empty() {
             let text = "the image's HEALTHCHECK is used with its own timing: to change the timing, set its \
                  command as `exec` in `[service.readiness]`";
-            self.report.note(Weight::ToDo, &key, entry.key_span, text);
+            self.report.note(NoteSeverity::ToDo, &key, entry.key_span, text);
         }
     }
 

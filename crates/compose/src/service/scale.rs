@@ -6,7 +6,7 @@ use super::Converter;
 use super::gpu::Gpus;
 use crate::keys::Section;
 use crate::problem::printable;
-use crate::reader::{Fields, Report, Weight};
+use crate::reader::{Fields, NoteSeverity, Report};
 use crate::units::{bytes, memory, number, seconds};
 use crate::write::{Item, Table};
 use crate::yaml::Text;
@@ -42,7 +42,7 @@ impl Converter<'_> {
             let mode = deploy_fields.string("mode", self.report);
             if mode.as_deref().is_some_and(|mode| mode.starts_with("global")) {
                 let remark = Section::Deploy.key("mode").map_or("", |key| key.remark);
-                self.report.note(Weight::ToDo, &deploy_fields.key("mode"), entry.key_span, remark);
+                self.report.note(NoteSeverity::ToDo, &deploy_fields.key("mode"), entry.key_span, remark);
             }
 
             if let Some(entry) = deploy_fields.take("resources") {
@@ -71,14 +71,14 @@ impl Converter<'_> {
                 let condition = policy.string("condition", self.report);
                 if condition.is_some_and(|condition| condition != "any") && !is_job {
                     let remark = Section::RestartPolicy.key("condition").map_or("", |key| key.remark);
-                    self.report.note(Weight::Changed, &policy.key("condition"), entry.key_span, remark);
+                    self.report.note(NoteSeverity::Changed, &policy.key("condition"), entry.key_span, remark);
                 }
                 if let Some(attempts) = policy.parse("max_attempts", self.report, "a number", parse_count) {
                     if is_job {
                         retries = Some(attempts.min(RETRIES_MAX));
                     } else {
                         let remark = Section::RestartPolicy.key("max_attempts").map_or("", |key| key.remark);
-                        self.report.note(Weight::Changed, &policy.key("max_attempts"), entry.key_span, remark);
+                        self.report.note(NoteSeverity::Changed, &policy.key("max_attempts"), entry.key_span, remark);
                     }
                 }
                 policy.finish(self.report);
@@ -128,8 +128,8 @@ impl Converter<'_> {
             }
         };
 
-        let weight = if policy == "on-failure" { Weight::Changed } else { Weight::ToDo };
-        self.report.note(weight, &fields.key("restart"), entry.key_span, text);
+        let severity = if policy == "on-failure" { NoteSeverity::Changed } else { NoteSeverity::ToDo };
+        self.report.note(severity, &fields.key("restart"), entry.key_span, text);
         None
     }
 
@@ -149,7 +149,7 @@ impl Converter<'_> {
                         "`{}` is not supported: constraints can use only the node's name and labels",
                         printable(&text)
                     );
-                    self.report.note(Weight::ToDo, &key, span, text);
+                    self.report.note(NoteSeverity::ToDo, &key, span, text);
                 }
             }
         }

@@ -137,7 +137,7 @@ fn text_files(root: &str, files: &dyn Files) -> Option<Vec<String>> {
             let name = format!("{directory}{name}");
             match files.kind(&join(root, &name)) {
                 PathKind::Directory => pending.push(format!("{name}/")),
-                PathKind::File | PathKind::Program => {
+                PathKind::File | PathKind::Executable => {
                     bytes += files.read(&join(root, &name)).ok()?.text.len();
                     names.push(name);
                 }

@@ -4,7 +4,7 @@ use orca_config::toml::Kind;
 
 use crate::keys::Section;
 use crate::problem::{SourceSpan, printable};
-use crate::reader::{Fields, Report, Weight};
+use crate::reader::{Fields, NoteSeverity, Report};
 use crate::units::bytes;
 use crate::yaml::{Node, Text};
 
@@ -64,7 +64,7 @@ pub fn parse_long_syntax(item: &Node, key: &str, report: &mut Report) -> Option<
     {
         let text =
             format!("`{}` is ignored: an empty volume gets the image's files at its path", printable(&option.key));
-        report.note(Weight::Changed, key, option.key_span, text);
+        report.note(NoteSeverity::Changed, key, option.key_span, text);
     }
 
     let options = match fields.take("tmpfs") {
@@ -94,7 +94,7 @@ pub fn parse_long_syntax(item: &Node, key: &str, report: &mut Report) -> Option<
         ("tmpfs", _) => MountKind::Tmpfs(options),
         (other, _) => {
             let text = format!("volumes of type `{}` are not supported", printable(other));
-            report.note(Weight::ToDo, key, item.span, text);
+            report.note(NoteSeverity::ToDo, key, item.span, text);
             return None;
         }
     };

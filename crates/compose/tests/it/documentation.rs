@@ -5,7 +5,7 @@ use std::path::Path;
 
 use expect_test::expect_file;
 use orca_compose::keys::{KeySupport, Section, document};
-use orca_compose::{Imported, Weight};
+use orca_compose::{Imported, NoteSeverity};
 
 use crate::support::{MemoryFiles, import_text, notes};
 
@@ -260,21 +260,21 @@ fn the_importer_handles_each_key_as_documented() {
                 || with_key.project != without_key.project
                 || with_key.secrets != without_key.secrets;
             let new_notes: Vec<_> = with_key.notes.iter().filter(|note| !without_key.notes.contains(note)).collect();
-            let has_note = |weight: &[Weight]| new_notes.iter().any(|note| weight.contains(&note.weight));
+            let has_note = |severity: &[NoteSeverity]| new_notes.iter().any(|note| severity.contains(&note.severity));
 
-            let is_as_documented = match key.fate {
+            let is_as_documented = match key.support {
                 // An unsupported key of a config replaces its content, so it also changes the output.
-                KeySupport::Absent if section == Section::Config => has_note(&[Weight::ToDo]),
+                KeySupport::Absent if section == Section::Config => has_note(&[NoteSeverity::ToDo]),
                 KeySupport::Same | KeySupport::Renamed | KeySupport::Differs => changes_output || !new_notes.is_empty(),
-                KeySupport::Needless => !changes_output && has_note(&[Weight::NotNeeded]),
-                KeySupport::Absent => !changes_output && has_note(&[Weight::ToDo, Weight::Changed]),
+                KeySupport::Unnecessary => !changes_output && has_note(&[NoteSeverity::NotNeeded]),
+                KeySupport::Absent => !changes_output && has_note(&[NoteSeverity::ToDo, NoteSeverity::Changed]),
             };
 
             if !is_as_documented {
                 mismatches.push(format!(
                     "{section:?} {}: {:?}, but {changes_output} {}",
                     key.name,
-                    key.fate,
+                    key.support,
                     notes(&with_key)
                 ));
             }

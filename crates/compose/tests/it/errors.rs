@@ -9,7 +9,7 @@ use crate::support::{MemoryFiles, import_text, notes};
 
 fn assert_errors(text: &str, expected: Expect) {
     let problems = import_text(text, &MemoryFiles::default()).expect_err("the file is invalid");
-    let normalized = orca_compose::plain(text.to_owned());
+    let normalized = orca_compose::normalize_text(text.to_owned());
     expected.assert_eq(&problems.iter().map(|problem| render(problem, &normalized, false)).collect::<String>());
 }
 

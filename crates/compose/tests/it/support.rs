@@ -23,7 +23,7 @@ impl Files for Directory {
         match std::fs::metadata(self.path.join(path)) {
             Err(_) => PathKind::Missing,
             Ok(metadata) if metadata.is_dir() => PathKind::Directory,
-            Ok(metadata) if metadata.permissions().mode() & 0o111 != 0 => PathKind::Program,
+            Ok(metadata) if metadata.permissions().mode() & 0o111 != 0 => PathKind::Executable,
             Ok(_) => PathKind::File,
         }
     }
@@ -102,7 +102,7 @@ pub fn notes(imported: &Imported) -> String {
     let lines = imported
         .notes
         .iter()
-        .map(|note| format!("{:?} {}:{} {}: {}\n", note.weight, note.file, note.line, note.key, note.text));
+        .map(|note| format!("{:?} {}:{} {}: {}\n", note.severity, note.file, note.line, note.key, note.text));
     lines.collect()
 }
 

@@ -9,7 +9,7 @@ use orca_model::resource::{GpuRequest, GpuVendor, Resources};
 use orca_model::spec::build::{BuildRepo, BuildSpec};
 use orca_model::spec::{
     AutoPromote, Check, Condition, Deploy, ExposedPort, Exposure, Host, HostAccess, HostLimits, HttpRequest, Job,
-    ModuleLimits, Placement, Preparation, Probe, Registry, Release, Route, Scheme, SecretsAs, Service, Source,
+    ModuleLimits, Placement, Probe, Registry, Release, Route, Scheme, SecretsAs, Service, ServiceBackup, Source,
     Strategy, Volume, VolumeSource,
 };
 use toml::Value;
@@ -260,7 +260,7 @@ fn probe_table(probe: &Probe, default_interval: Duration) -> Section {
         Check::Exec(command) => table.set_strings("exec", command),
         Check::Grpc => table.set("grpc", true),
         // Only nodes create this check.
-        Check::OfImage => return table,
+        Check::ImageHealthcheck => return table,
     }
 
     table.set_unless_default("interval_secs", seconds(*interval), seconds(default_interval));
@@ -364,7 +364,7 @@ fn volume_table(Volume { source, path, subpath, backup, read_only }: &Volume) ->
     table
 }
 
-fn backup_table(Preparation { before, pause, check, check_timeout }: &Preparation) -> Section {
+fn backup_table(ServiceBackup { before, pause, check, check_timeout }: &ServiceBackup) -> Section {
     let mut table = Section::default();
     table.set_strings("before", before);
     table.set_optional("pause_secs", pause.map(seconds));

@@ -1,6 +1,6 @@
 //! `[backup]` of `cluster.toml`, and `[service.backup]`.
 
-use orca_model::spec::backup::{BackupSettings, Preparation, Repository, RetentionPolicy};
+use orca_model::spec::backup::{BackupSettings, Repository, RetentionPolicy, ServiceBackup};
 use orca_model::spec::check;
 use orca_model::spec::template::Template;
 
@@ -65,7 +65,7 @@ fn secret(table: &mut Table<'_>, key: &'static str) -> Option<Template> {
 }
 
 /// Reads `[service.backup]`: the commands that prepare a service for a backup and check the result.
-pub(super) fn preparation(table: &mut Table<'_>) -> Option<Preparation> {
+pub(super) fn preparation(table: &mut Table<'_>) -> Option<ServiceBackup> {
     table.table("backup", |backup| {
         if !backup.is_present() {
             return None;
@@ -74,12 +74,12 @@ pub(super) fn preparation(table: &mut Table<'_>) -> Option<Preparation> {
             let hint = "add `before = [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]`";
             backup.report_missing("before", "this backup has no `before`, `check` or `pause_secs`", hint);
         }
-        let preparation = Preparation {
+        let preparation = ServiceBackup {
             before: arguments(backup, "before"),
             pause: backup.seconds("pause_secs"),
             check: arguments(backup, "check"),
             check_timeout: backup.seconds("check_timeout_secs"),
         };
-        (preparation != Preparation::default()).then_some(preparation)
+        (preparation != ServiceBackup::default()).then_some(preparation)
     })
 }

@@ -121,16 +121,16 @@ mod tests {
                 let key = table.key(name).unwrap();
                 assert!(key.hint().is_some(), "{table:?} {name} has no hint");
                 assert_eq!(problem.hint, key.hint(), "{table:?} {problem}");
-                assert_eq!(problem.kind == Kind::Unsupported, key.fate == KeySupport::Absent, "{table:?} {problem}");
+                assert_eq!(problem.kind == Kind::Unsupported, key.support == KeySupport::Absent, "{table:?} {problem}");
             }
         }
     }
 
     #[test]
     fn the_reader_accepts_the_equivalent_of_every_service_key() {
-        for key in Counterpart::Service.keys().filter(|key| !key.ours.is_empty()) {
+        for key in Counterpart::Service.keys().filter(|key| !key.equivalent.is_empty()) {
             // `[[service.file]]` is the key `file`, and `resources.cpu` is in the table `resources`.
-            let path = key.ours.trim_start_matches("[[service.").trim_end_matches("]]");
+            let path = key.equivalent.trim_start_matches("[[service.").trim_end_matches("]]");
             let orca_key = path.split('.').next().unwrap();
             assert!(rejection(Counterpart::Service, orca_key).is_none(), "{} refers to `{orca_key}`", key.name);
         }

@@ -151,7 +151,7 @@ fn read_file_mount(file: &mut Table<'_>) -> Option<(File, KeyPath)> {
             None
         }
         (Some(source), None) => source.file_contents().filter(|text| {
-            let has_secrets = env_file::holds_secrets(text);
+            let has_secrets = env_file::contains_secrets(text);
             if has_secrets {
                 source.report_invalid(
                     "this file contains secrets, and would be stored in plain text",

@@ -66,7 +66,7 @@ impl ParsedEdge {
     /// The routes that the service has because all requests for their host are redirected.
     pub fn claims(&self) -> impl Iterator<Item = (Route, KeyPath)> {
         self.edge.redirects.iter().zip(&self.redirects).filter_map(|(redirect, key_path)| match &redirect.from {
-            RedirectFrom::Host(name) => Some((Route::everything_of(name), key_path.key("from"))),
+            RedirectFrom::Host(name) => Some((Route::all_paths_of(name), key_path.key("from"))),
             RedirectFrom::Path(_) | RedirectFrom::Prefix(_) => None,
         })
     }

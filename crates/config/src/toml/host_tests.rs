@@ -52,17 +52,17 @@ fn a_service_may_use_only_allowed_host_access_and_paths_below_allowed_ones() {
         ("network", "/network", false),
     ] {
         let service = service_mounting(path);
-        let forbidden = settings(&[allowed]).forbids(&service);
+        let forbidden = settings(&[allowed]).forbidden_access(&service);
         assert_eq!(forbidden, Vec::from_iter((!is_allowed).then_some(HostDemand::Path(path))), "{allowed} {path}");
     }
 
     let privileged = service(|service| service.host.privileged = true);
     let both = service(|service| service.host = HostAccess { privileged: true, network: true });
-    assert_eq!(settings(&["/", "network"]).forbids(&privileged), [HostDemand::Privileged]);
-    assert_eq!(settings(&["privileged"]).forbids(&privileged), []);
-    assert_eq!(settings(&["privileged"]).forbids(&both), [HostDemand::Network]);
-    assert_eq!(settings(&["privileged", "network"]).forbids(&both), []);
-    assert_eq!(settings(&[]).forbids(&service(|_| {})), []);
+    assert_eq!(settings(&["/", "network"]).forbidden_access(&privileged), [HostDemand::Privileged]);
+    assert_eq!(settings(&["privileged"]).forbidden_access(&privileged), []);
+    assert_eq!(settings(&["privileged"]).forbidden_access(&both), [HostDemand::Network]);
+    assert_eq!(settings(&["privileged", "network"]).forbidden_access(&both), []);
+    assert_eq!(settings(&[]).forbidden_access(&service(|_| {})), []);
 }
 
 #[test]
@@ -75,22 +75,22 @@ fn allowances_are_stored_as_sorted_strings() {
 
 #[test]
 fn sensitive_host_paths_are_never_mounted_and_parts_of_etc_only_read_only() {
-    use Unmountable::{Opens, Whole, Writable};
+    use Unmountable::{Exposes, RootDirectory, Writable};
     for (path, read_only, expected) in [
         ("/srv/media", false, Ok(())),
         ("/etc/ssl/certs", true, Ok(())),
         ("/etc/ssl/certs/ca-certificates.crt", true, Ok(())),
         ("/etc/localtime", true, Ok(())),
         ("/etc/ssl/certs", false, Err(Writable)),
-        ("/etc/ssl/private", true, Err(Opens("/etc"))),
-        ("/etc/ssl", true, Err(Opens("/etc"))),
-        ("/etc/passwd", true, Err(Opens("/etc"))),
-        ("/", true, Err(Whole)),
-        ("/proc/1", true, Err(Opens("/proc"))),
-        ("/var", true, Err(Opens("/var/lib/docker"))),
-        ("/var/run/docker.sock", true, Err(Opens("/var/run/docker.sock"))),
-        ("/run", true, Err(Opens("/run/docker.sock"))),
-        ("/var/lib/orca/node", true, Err(Opens("/var/lib/orca"))),
+        ("/etc/ssl/private", true, Err(Exposes("/etc"))),
+        ("/etc/ssl", true, Err(Exposes("/etc"))),
+        ("/etc/passwd", true, Err(Exposes("/etc"))),
+        ("/", true, Err(RootDirectory)),
+        ("/proc/1", true, Err(Exposes("/proc"))),
+        ("/var", true, Err(Exposes("/var/lib/docker"))),
+        ("/var/run/docker.sock", true, Err(Exposes("/var/run/docker.sock"))),
+        ("/run", true, Err(Exposes("/run/docker.sock"))),
+        ("/var/lib/orca/node", true, Err(Exposes("/var/lib/orca"))),
         ("/etcetera", false, Ok(())),
     ] {
         assert_eq!(mountable(path, read_only), expected, "{path} {read_only}");
@@ -102,9 +102,9 @@ fn sensitive_host_paths_are_never_mounted_and_parts_of_etc_only_read_only() {
         ("/var", Ok(())),
         ("/etc/ssl", Ok(())),
         ("/etc/ssl/certs", Ok(())),
-        ("/etc/shadow", Err(Opens("/etc"))),
-        ("/sys/fs", Err(Opens("/sys"))),
-        ("/", Err(Whole)),
+        ("/etc/shadow", Err(Exposes("/etc"))),
+        ("/sys/fs", Err(Exposes("/sys"))),
+        ("/", Err(RootDirectory)),
     ] {
         assert_eq!(allowable(path), expected, "{path}");
     }
@@ -116,9 +116,9 @@ fn new_settings_revoke_the_access_that_they_no_longer_allow() {
         service.volumes = vec![host_volume("/srv/a"), host_volume("/srv/b"), host_volume("/opt")];
         service.host.network = true;
     });
-    let revoked = settings(&["/srv", "network"]).takes_away(&settings(&["/srv/b"]), &service);
+    let revoked = settings(&["/srv", "network"]).revoked_access(&settings(&["/srv/b"]), &service);
     assert_eq!(revoked.iter().map(Allowance::as_str).collect::<Vec<_>>(), ["/srv/a", "network"]);
-    assert!(settings(&[]).takes_away(&settings(&[]), &service).is_empty());
+    assert!(settings(&[]).revoked_access(&settings(&[]), &service).is_empty());
 }
 
 #[test]
@@ -129,6 +129,9 @@ fn the_socket_a_device_and_a_kernel_parameter_each_need_their_own_entry() {
         service.container.sysctls.insert("net.ipv4.ip_forward".to_owned(), "1".to_owned());
     });
     let others = settings(&["privileged", "/var/run", "/dev", "device:/dev", "device:/dev/dr", "sysctl:net"]);
-    assert_eq!(others.forbids(&service).len(), 3);
-    assert_eq!(settings(&["docker-socket", "device:/dev/dri", "sysctl:net.ipv4.ip_forward"]).forbids(&service), []);
+    assert_eq!(others.forbidden_access(&service).len(), 3);
+    assert_eq!(
+        settings(&["docker-socket", "device:/dev/dri", "sysctl:net.ipv4.ip_forward"]).forbidden_access(&service),
+        []
+    );
 }

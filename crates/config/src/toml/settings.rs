@@ -125,7 +125,7 @@ fn gitops(table: &mut Table<'_>) -> Option<GitOps> {
     let gitops = GitOps {
         repo: table.get("repo").and_then(|item| item.parse(str::parse, REPO_HINT)),
         branch: table.get("branch").and_then(|item| item.parse(str::parse, None)),
-        path: table.string("path").and_then(gitops::trimmed).map(str::to_owned),
+        path: table.string("path").and_then(gitops::normalize_directory).map(str::to_owned),
         interval_secs: table.seconds("interval").and_then(|interval| u32::try_from(interval.as_secs()).ok()),
         credential: table.get("credential").and_then(|item| item.parse(str::parse, Some("write the name of a secret"))),
         prune: table.flag("prune").unwrap_or_default(),

@@ -194,7 +194,7 @@ impl<'f> Report<'f> {
 
         let error_path = table_path.within(&error.at);
         if self.is_reported(table_path, &error_path)
-            || error.given.iter().any(|input| self.is_reported(table_path, &table_path.within(input)))
+            || error.related_keys.iter().any(|input| self.is_reported(table_path, &table_path.within(input)))
         {
             return;
         }
@@ -208,7 +208,7 @@ impl<'f> Report<'f> {
         let problems_found = self.problems_found.borrow();
         problems_found
             .iter()
-            .any(|(other, _)| other.steps().len() > table_path.steps().len() && other.touches(key_path))
+            .any(|(other, _)| other.steps().len() > table_path.steps().len() && other.overlaps(key_path))
     }
 
     /// The span of a key path, or of the innermost enclosing table if the path is not in the file.
@@ -254,7 +254,7 @@ impl<'f> Report<'f> {
 }
 
 fn is_at_or_below(key_path: &KeyPath, ancestor: &KeyPath) -> bool {
-    key_path.steps().len() >= ancestor.steps().len() && ancestor.touches(key_path)
+    key_path.steps().len() >= ancestor.steps().len() && ancestor.overlaps(key_path)
 }
 
 /// Whether the problem's line, or the table header above it, has a syntax error. `headers` has sorted line numbers.
@@ -391,7 +391,7 @@ impl<'r> Table<'r> {
 
             let unknown = format!("unknown key `{key}`");
             let (kind, message, hint) = match self.compose_key(key) {
-                Some(entry) if entry.fate == KeySupport::Absent => {
+                Some(entry) if entry.support == KeySupport::Absent => {
                     (Kind::Unsupported, format!("{UNSUPPORTED_PREFIX}`{key}`"), entry.hint())
                 }
                 Some(entry) => (Kind::UnknownKey, unknown, entry.hint().or_else(|| self.unknown_key_hint(key))),

@@ -34,7 +34,7 @@ fn every_provider_is_read() {
     let settings = toml::settings(&file(VALID)).expect("it is valid");
     let secrets: Vec<&str> = settings.acme.iter().flat_map(|acme| acme.secrets()).collect();
     assert_eq!(secrets, ["EAB", "CLOUDFLARE", "TSIG"]);
-    assert_eq!(settings.tables_with(&"TSIG".parse().expect("a secret name")), ["[acme]"]);
+    assert_eq!(settings.tables_using(&"TSIG".parse().expect("a secret name")), ["[acme]"]);
     assert_eq!(required::settings(&settings).version, ClusterVersion::V2);
     let expected = "[acme] none -> external account customer-1, DNS-01 for example.com (cloudflare), DNS-01 for \
                     example.org (rfc2136), DNS-01 for example.net (exec)";

@@ -43,7 +43,7 @@ fn the_same_text_is_no_change() {
     let first = project(text).expect("the fixture is valid");
     let second = project(text).expect("the fixture is valid");
     for (name, service) in &first.services {
-        assert!(change(service, &second.services[name]).is_nothing());
+        assert!(change(service, &second.services[name]).is_empty());
     }
 }
 

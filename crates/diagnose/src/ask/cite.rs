@@ -1,7 +1,7 @@
 //! Checks a language model's text against the evidence that it received. A model can invent facts, so a claim is marked
 //! if it has no citation or cites evidence that does not exist.
 
-use orca_model::diagnosis::answer::Claim;
+use orca_model::diagnosis::ask::Claim;
 
 /// Splits the text into claims. `count` is the number of evidence items.
 pub fn claims(text: &str, count: usize) -> Vec<Claim> {
@@ -29,7 +29,7 @@ pub fn claims(text: &str, count: usize) -> Vec<Claim> {
                 continue;
             }
 
-            let mut claim = Claim { text, cites: Vec::new(), unfounded: true, ends_paragraph: false };
+            let mut claim = Claim { text, cites: Vec::new(), is_unsupported: true, ends_paragraph: false };
             claim.cite(&numbers, count);
             claims.push(claim);
         }
@@ -102,7 +102,7 @@ mod tests {
     fn check(text: &str, expected: &[(&str, &[u32], bool)]) {
         let claims = claims(text, 3);
         let actual: Vec<(&str, &[u32], bool)> =
-            claims.iter().map(|claim| (claim.text.as_str(), claim.cites.as_slice(), claim.unfounded)).collect();
+            claims.iter().map(|claim| (claim.text.as_str(), claim.cites.as_slice(), claim.is_unsupported)).collect();
         assert_eq!(actual, expected);
     }
 
@@ -130,7 +130,7 @@ mod tests {
         #[test]
         fn arbitrary_text_yields_only_valid_citations(text in "[\\[\\]a-zA-Z0-9,. \\né]{0,80}") {
             for claim in claims(&text, 3) {
-                assert_eq!(claim.unfounded, claim.cites.is_empty());
+                assert_eq!(claim.is_unsupported, claim.cites.is_empty());
                 assert!(claim.cites.iter().all(|number| (1..=3).contains(number)));
             }
         }

@@ -128,7 +128,7 @@ impl ServiceFacts {
             // After a reboot, the state below shows whether the service has recovered.
             !matches!(
                 diagnosis.code,
-                Code::Starting | Code::Nearsighted | Code::Stopped | Code::Removing | Code::EndedWithEngine
+                Code::Starting | Code::LocalOnlyDns | Code::Stopped | Code::Removing | Code::EndedWithEngine
             )
         };
         self.diagnoses.iter().any(is_problem)
@@ -149,7 +149,7 @@ impl ServiceFacts {
 
     /// Whether a volume was not backed up last time, or cannot be restored.
     pub fn lacks_backup(&self) -> bool {
-        self.status.backups.iter().any(|backup| backup.record.trouble().is_some())
+        self.status.backups.iter().any(|backup| backup.record.current_error().is_some())
     }
 
     /// Whether requests or connections to it fail now.

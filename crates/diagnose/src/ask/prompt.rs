@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use orca_model::diagnosis::answer::Answer;
+use orca_model::diagnosis::ask::AskResult;
 
 /// The maximum bytes of evidence and causes in a prompt; the most relevant come first. The sender truncates after
 /// redacting secrets, because a partial secret would not be matched.
@@ -20,7 +20,7 @@ evidence below and from nothing else.
 - Be brief: the cause first, then the fix. Plain text in short sentences, in the language of the question.";
 
 /// The evidence with its numbers, and the causes that were found without a model.
-pub fn evidence(answer: &Answer) -> String {
+pub fn evidence(answer: &AskResult) -> String {
     let mut text = format!("It is {}.\n\nEvidence:\n", answer.at.to_minute());
     // Writing to a String cannot fail.
     for evidence in &answer.evidence {

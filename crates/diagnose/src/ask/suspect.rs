@@ -10,7 +10,7 @@ mod reading;
 
 use std::collections::BTreeSet;
 
-use orca_model::diagnosis::answer::{Evidence, Kind};
+use orca_model::diagnosis::ask::{Evidence, Kind};
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event;
 use orca_model::id::ServiceName;
@@ -297,8 +297,8 @@ fn own_suspects(facts: &Facts, service: &ServiceFacts) -> Vec<Suspect> {
 fn backup_failure(name: &ServiceName, backup: &VolumeBackup) -> Option<Suspect> {
     let VolumeBackup { volume, record, .. } = backup;
     let (at, problem, reason) = match (&record.failure, &record.drill) {
-        (Some(failure), _) => (failure.at, "failed", failure.why.as_str()),
-        (None, Some(drill)) => (drill.at, "cannot be restored", drill.why.as_deref()?),
+        (Some(failure), _) => (failure.at, "failed", failure.reason.as_str()),
+        (None, Some(drill)) => (drill.at, "cannot be restored", drill.reason.as_deref()?),
         (None, None) => return None,
     };
 
@@ -314,12 +314,12 @@ fn backup_failure(name: &ServiceName, backup: &VolumeBackup) -> Option<Suspect> 
 
 fn of_diagnosis(facts: &Facts, service: &ServiceFacts, diagnosis: &Diagnosis) -> Option<Suspect> {
     let name = &service.status.name;
-    if diagnosis.code == Code::NodeSilent && health::is_on_unreachable_node(facts, name) {
+    if diagnosis.code == Code::NodeUnreachable && health::is_on_unreachable_node(facts, name) {
         return None;
     }
 
     let (weight, is_symptom) = weigh(service, diagnosis)?;
-    let is_serving = service.status.ready >= service.status.wanted && service.status.wanted > 0;
+    let is_serving = service.status.ready >= service.status.desired_replicas && service.status.desired_replicas > 0;
     let mut text = match diagnosis.cause.strip_prefix("it ") {
         Some(rest) => format!("{name} {rest}"),
         None if diagnosis.cause.starts_with(&name.to_string()) => diagnosis.cause.clone(),
@@ -359,7 +359,7 @@ fn of_diagnosis(facts: &Facts, service: &ServiceFacts, diagnosis: &Diagnosis) ->
     evidence.extend(last_failure_event(facts, name));
     if evidence.is_empty() {
         let ready = service.status.ready;
-        let desired = service.status.wanted;
+        let desired = service.status.desired_replicas;
         evidence.push(Evidence::seen(name, format!("{ready} of {desired} replicas are ready")));
     }
 
@@ -385,7 +385,7 @@ fn weigh(service: &ServiceFacts, diagnosis: &Diagnosis) -> Option<(u32, bool)> {
     let cause = |weight| Some((weight, false));
     match diagnosis.code {
         Code::Starting => symptom(10),
-        Code::Nearsighted => cause(20),
+        Code::LocalOnlyDns => cause(20),
         Code::Dependency => symptom(30),
         Code::Exited | Code::CrashLooping => match service.status.state {
             // The service has recovered.
@@ -409,13 +409,13 @@ fn weigh(service: &ServiceFacts, diagnosis: &Diagnosis) -> Option<(u32, bool)> {
         | Code::VolumeMissing
         | Code::VolumeBusy => cause(84),
         Code::TooLong
-        | Code::GoalNotTaken
-        | Code::EngineAway
+        | Code::DesiredStateNotApplied
+        | Code::EngineUnreachable
         | Code::PermissionDenied
         | Code::ReadOnly
         | Code::ModuleMemory
         | Code::NodeDrained
-        | Code::NoRoom
+        | Code::NoCapacity
         | Code::NoNode
         | Code::NoSuchNode
         | Code::NoSuchLabel
@@ -436,20 +436,20 @@ fn weigh(service: &ServiceFacts, diagnosis: &Diagnosis) -> Option<(u32, bool)> {
         | Code::ModuleMissing
         | Code::ExecFailed
         | Code::MissingLibrary
-        | Code::NotProcessOne
+        | Code::NotPidOne
         | Code::ListensOnLoopback
         | Code::ListensElsewhere
         | Code::CertificateExpired
         | Code::ReleaseFailed => cause(90),
-        Code::NodeSilent | Code::OutOfMemory | Code::DiskFull | Code::DiskHangs => cause(93),
+        Code::NodeUnreachable | Code::OutOfMemory | Code::DiskFull | Code::DiskHangs => cause(93),
     }
 }
 
 /// Whether the probe gets a server error, which suggests that the service is running but a dependency is not.
 fn probe_returns_5xx(service: &ServiceFacts) -> bool {
-    let errors = service.status.replicas.iter().filter_map(|replica| replica.trouble.as_ref());
+    let errors = service.status.replicas.iter().filter_map(|replica| replica.current_error.as_ref());
     let mut statuses = errors.filter_map(|error| match &error.cause {
-        ReplicaCause::ProbeFailing { saw: ProbeFailure::Status(status), .. } => Some(*status),
+        ReplicaCause::ProbeFailing { probe_failure: ProbeFailure::Status(status), .. } => Some(*status),
         _ => None,
     });
     statuses.any(|status| status >= 500)
@@ -458,7 +458,7 @@ fn probe_returns_5xx(service: &ServiceFacts) -> bool {
 fn topic(code: Code) -> Option<Topic> {
     Some(match code {
         Code::CertificateExpired | Code::CertificateMissing | Code::CertificateNotRenewed => Topic::Certificate,
-        Code::RolledBack | Code::ReleaseFailed | Code::GoalNotTaken | Code::Late => Topic::Deploy,
+        Code::RolledBack | Code::ReleaseFailed | Code::DesiredStateNotApplied | Code::Late => Topic::Deploy,
         Code::DiskFull | Code::DiskHangs => Topic::Disk,
         Code::Errors | Code::BadResponse => Topic::Errors,
         Code::ImageMissing
@@ -468,9 +468,9 @@ fn topic(code: Code) -> Option<Topic> {
         | Code::PullFailed
         | Code::WrongArchitecture
         | Code::NoEngine
-        | Code::EngineAway => Topic::Image,
+        | Code::EngineUnreachable => Topic::Image,
         Code::JobFailed | Code::ScheduleFailed => Topic::Job,
-        Code::OutOfMemory | Code::NoRoom | Code::ModuleMemory => Topic::Memory,
+        Code::OutOfMemory | Code::NoCapacity | Code::ModuleMemory => Topic::Memory,
         Code::ListensOnLoopback | Code::ListensElsewhere | Code::PortClosed | Code::PortTaken | Code::Disconnected => {
             Topic::Network
         }

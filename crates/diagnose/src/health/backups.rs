@@ -25,7 +25,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let own = &state.backups.state;
     check.findings.extend(backup_finding(
         "the cluster's state",
-        own.trouble(),
+        own.current_error(),
         own.last.as_ref().map(|last| last.at),
         overdue_before,
     ));
@@ -35,7 +35,8 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
 
     for (volume, record) in &state.backups.volumes {
         let last = record.last.as_ref().map(|last| last.at);
-        let Some(finding) = backup_finding(&format!("volume {volume}"), record.trouble(), last, overdue_before) else {
+        let Some(finding) = backup_finding(&format!("volume {volume}"), record.current_error(), last, overdue_before)
+        else {
             continue;
         };
         let in_project = state.services.keys().filter(|name| name.project == volume.project);

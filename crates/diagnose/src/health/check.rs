@@ -57,14 +57,14 @@ impl<'a> Inputs<'a> {
 
     /// Whether the node's last report is current.
     pub(super) fn reports(&self, node: NodeId) -> bool {
-        self.view.inventory.heard(node).is_some() && !self.view.inventory.is_silent(node, self.view.now)
+        self.view.inventory.heard(node).is_some() && !self.view.inventory.is_unreachable(node, self.view.now)
     }
 
     /// Whether the node has been unreachable for longer than a restart or a short stall explains.
     pub(super) fn is_unreachable(&self, node: NodeId) -> bool {
         let View { state, inventory, now, .. } = self.view;
         let is_dead = state.nodes.get(&node).is_some_and(|record| record.dead);
-        inventory.is_silent(node, now) && (is_dead || now >= inventory.dead_at(node))
+        inventory.is_unreachable(node, now) && (is_dead || now >= inventory.dead_at(node))
     }
 
     pub(super) fn symptoms_of(&self, node: NodeId) -> Option<&'a Symptoms> {

@@ -30,12 +30,12 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
 fn unreachable(inputs: &Inputs<'_>, id: NodeId, node: &Node) -> HealthFinding {
     let view = inputs.view;
     let name = &node.name;
-    let with_volumes: BTreeSet<&ServiceName> = view.state.kept_on(id).collect();
+    let with_volumes: BTreeSet<&ServiceName> = view.state.services_pinned_to(id).collect();
     let placed = view.state.placements.values().filter(|placement| placement.node == id);
     let services: BTreeSet<&ServiceName> =
         placed.map(|placement| &placement.service).chain(with_volumes.clone()).collect();
     let is_down = |service: &&ServiceName| {
-        view.state.services.get(service).is_some_and(|deployed| deployed.wanted() > 0)
+        view.state.services.get(service).is_some_and(|deployed| deployed.desired_replicas() > 0)
             && view.state.placements_of(service).all(|(id, placement)| view.serving_report(id, placement).is_none())
     };
 

@@ -52,7 +52,7 @@ pub fn server_problem(server: &ServerReplication) -> Option<(String, String)> {
     if !server.votes || server.replicates() {
         return None;
     }
-    let cause = match server.silent {
+    let cause = match server.since_last_response {
         Some(_) if server.responds() => format!("it is {} entries behind", server.lag),
         Some(elapsed) => format!("it has not responded for {} s", elapsed.as_secs()),
         None => "it has not responded to this leader".to_owned(),

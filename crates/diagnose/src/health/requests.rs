@@ -20,7 +20,7 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
     check.unknown = inputs.unmeasured();
 
     let nodes = inputs.symptoms();
-    for (name, _) in inputs.services().into_iter().filter(|(_, deployed)| deployed.wanted() > 0) {
+    for (name, _) in inputs.services().into_iter().filter(|(_, deployed)| deployed.desired_replicas() > 0) {
         let is_settled = has_served_for_the_window(inputs, name);
         let mut failed = 0;
         let mut total = 0;

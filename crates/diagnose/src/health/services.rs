@@ -29,7 +29,7 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
         }
 
         let explains = |cause: &&HealthFinding| match diagnosis.code {
-            Code::NodeSilent => [NODE_UNREACHABLE, NODE_CUT_OFF].contains(&cause.code.as_str()),
+            Code::NodeUnreachable => [NODE_UNREACHABLE, NODE_CUT_OFF].contains(&cause.code.as_str()),
             Code::Errors | Code::BadResponse => cause.diagnosis_code() == Some(Code::LinkBlocked),
             _ => false,
         };
@@ -46,7 +46,7 @@ fn is_intended_or_recovered(service: &ServiceStatus, code: Code) -> bool {
     match code {
         Code::Stopped | Code::Removing => true,
         Code::Exited | Code::EndedWithEngine | Code::RemovedOutside => {
-            service.ready >= service.wanted && service.rollout.is_none()
+            service.ready >= service.desired_replicas && service.rollout.is_none()
         }
         _ => false,
     }
@@ -63,7 +63,7 @@ fn is_in_progress(inputs: &Inputs<'_>, service: &ServiceStatus, code: Code) -> b
         | Code::ProbeTimeout
         | Code::ProbeExit
         | Code::ProbeGrpc => matches!(service.state, ServiceState::Starting | ServiceState::Updating),
-        Code::NodeSilent => {
+        Code::NodeUnreachable => {
             service.replicas.iter().any(|replica| !inputs.reports(replica.node) && !inputs.is_unreachable(replica.node))
         }
         _ => false,
@@ -72,7 +72,7 @@ fn is_in_progress(inputs: &Inputs<'_>, service: &ServiceStatus, code: Code) -> b
 
 fn finding(service: &ServiceStatus, diagnosis: Diagnosis) -> HealthFinding {
     let name = &service.name;
-    let is_down = service.wanted > 0 && service.ready == 0;
+    let is_down = service.desired_replicas > 0 && service.ready == 0;
     let fails_requests = matches!(diagnosis.code, Code::Errors | Code::CertificateExpired | Code::ModuleMemory);
     let replica = service.replicas.iter().filter(|replica| Some(replica.id) == diagnosis.replica);
     let text = |evidence: Evidence| match evidence {

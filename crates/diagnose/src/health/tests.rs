@@ -29,7 +29,7 @@ use orca_model::resource::Memory;
 use orca_model::secret::{Opaque, SealingPublicKey};
 use orca_model::state::{Placement, PlacementState, State, Window};
 use orca_model::time::Timestamp;
-use orca_model::webhook::{Handled, Polled, PushOutcome};
+use orca_model::webhook::{Polled, PushOutcome, PushResult};
 
 use super::{DiskProbe, Inputs, Scope, evaluate, present};
 use crate::why::{disk_hangs, why};
@@ -93,7 +93,7 @@ impl World {
                 name: name.to_owned(),
                 votes: true,
                 lag: 0,
-                silent: Some(Duration::ZERO),
+                since_last_response: Some(Duration::ZERO),
                 is_rejoining: false,
                 state_mismatch: None,
             });
@@ -126,7 +126,7 @@ impl World {
             Placement { service: name.clone(), revision, node, since, state: PlacementState::Serve, gpus: Vec::new() };
         self.state.placements.insert(replica, placement);
 
-        let report = ReplicaReport::bare(name.clone(), revision, Phase::Ready, since);
+        let report = ReplicaReport::minimal(name.clone(), revision, Phase::Ready, since);
         self.report(node).replicas.insert(replica, Arc::new(report));
         let counters = ReplicaSymptoms { throttling: Some(Throttling::default()), oom_kills: Some(count(0)) };
         self.symptoms(node).replicas.insert(replica, counters);
@@ -299,7 +299,8 @@ fn a_power_failure_is_not_blamed_on_the_application() {
     let mut world = World::new();
     let last_lines = Vec::new();
     let ending = ExitReason::Own;
-    world.db().last_exit = Some(Exit { at: ago(60), code: 255, out_of_memory: false, after_ms: 1, last_lines, ending });
+    world.db().last_exit =
+        Some(Exit { at: ago(60), code: 255, out_of_memory: false, after_ms: 1, last_lines, end_reason: ending });
     world.report(N2).traffic.started = ago(58);
     assert_eq!(world.why().code, Code::EndedWithEngine);
     world.assert_findings(&[]);
@@ -309,7 +310,7 @@ fn a_power_failure_is_not_blamed_on_the_application() {
     // The same applies while the replica is starting again.
     world.report(N2).traffic.started = ago(58);
     (world.db().phase, world.db().failures) = (Phase::Starting, 1);
-    world.db().trouble = Some(ReplicaError { at: ago(60), cause: Cause::Exited, retry_at: None });
+    world.db().current_error = Some(ReplicaError { at: ago(60), cause: Cause::Exited, retry_at: None });
     assert_eq!(world.why().code, Code::EndedWithEngine);
     world.db().failures = 2;
     assert_eq!(world.why().code, Code::Exited);
@@ -412,7 +413,7 @@ fn a_backup_is_reported_when_it_fails_or_misses_two_runs() {
     world.assert_findings(&[]);
     world.state.backups.state.last = backup(NOW - HOUR * 72);
     world.assert_findings(&["backup-overdue:the cluster's state"]);
-    world.state.backups.state.failure = Some(BackupFailure { at: NOW, why: "no space".to_owned() });
+    world.state.backups.state.failure = Some(BackupFailure { at: NOW, reason: "no space".to_owned() });
     world.assert_findings(&["backup-failed:the cluster's state"]);
 }
 
@@ -422,7 +423,7 @@ fn a_failed_push_is_reported_until_one_succeeds() {
     world.configure("[gitops]\nrepo = \"https://git.example.com/infra.git\"\n");
     world.state.webhooks.polled = world.state.settings.gitops.as_ref().and_then(Polled::from_settings);
     for (ending, expected) in [(PushOutcome::Failed, &["push-failed:gitops"][..]), (PushOutcome::Done, &[])] {
-        let last = Some(Handled { at: NOW, commit: None, ending, outcome: String::new() });
+        let last = Some(PushResult { at: NOW, commit: None, ending, outcome: String::new() });
         world.state.webhooks.polled.as_mut().unwrap().progress.last = last;
         world.assert_findings(expected);
     }

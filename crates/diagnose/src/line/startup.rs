@@ -27,7 +27,7 @@ fn process_one(line: &str) -> Option<LineError> {
     let is_systemd = SYSTEMD.iter().any(|words| line.contains(words));
 
     (!is_warning && (mentions_pid_one && is_requirement || is_systemd)).then(|| LineError::Startup {
-        code: Code::NotProcessOne,
+        code: Code::NotPidOne,
         cause: "it must be process 1 of its container, but is not".to_owned(),
         fix: "set `init = false` for this service: by default Docker's small init is process 1".to_owned(),
     })

@@ -29,7 +29,7 @@ fn attempt_status(view: View<'_>, attempt: &Attempt) -> AttemptStatus {
         purpose: attempt.purpose.clone(),
         revision: attempt.revision,
         tries: attempt.tries,
-        asked: clock.at(attempt.asked),
+        requested_at: clock.at(attempt.requested_at),
         attached: attempt.attached,
         omitted_volumes: attempt.omitted_volumes.clone(),
         replica: attempt.replica,

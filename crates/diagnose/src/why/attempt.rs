@@ -8,7 +8,7 @@ use orca_model::state::attempt::{Attempt, AttemptPurpose, AttemptResult};
 use orca_model::state::{Deployed, Evidence, RolloutFailure};
 
 fn to_diagnosis(code: Code, failure: RolloutFailure) -> Diagnosis {
-    let RolloutFailure { cause, evidence, fix, asked: _ } = failure;
+    let RolloutFailure { cause, evidence, fix, is_user_requested: _ } = failure;
     Diagnosis { code, cause, evidence, fix, replica: None }
 }
 
@@ -25,12 +25,12 @@ pub fn diagnose_wait(view: View<'_>, name: &ServiceName, deployed: &Deployed, nu
     let replica = attempt.replica?;
     let placement = view.state.placements.get(&replica)?;
     let node = view.state.node_name(placement.node);
-    let description = attempt.in_words();
-    if view.inventory.is_silent(placement.node, view.now) {
+    let description = attempt.describe();
+    if view.inventory.is_unreachable(placement.node, view.now) {
         let cause =
             format!("{description} was running on {node}, which is unreachable: whether it has ended is unknown");
         let fix = format!("bring the node back; only if it is gone for good: orca node rm {node} --force");
-        return Some(Diagnosis { replica: Some(replica), ..Diagnosis::new(Code::NodeSilent, cause, fix) });
+        return Some(Diagnosis { replica: Some(replica), ..Diagnosis::new(Code::NodeUnreachable, cause, fix) });
     }
 
     (attempt.purpose == AttemptPurpose::Release).then(|| {
@@ -49,7 +49,7 @@ pub fn diagnose_wait(view: View<'_>, name: &ServiceName, deployed: &Deployed, nu
 
 /// A job whose last run failed, and is not tried again.
 pub fn last_run(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
-    let is_final = !deployed.attempts.going().any(Attempt::is_run) && next_try(deployed).is_none();
+    let is_final = !deployed.attempts.active().any(Attempt::is_run) && next_try(deployed).is_none();
     let failure = run_failure(name, deployed).filter(|_| is_final)?;
     Some(to_diagnosis(Code::JobFailed, failure))
 }
@@ -64,14 +64,14 @@ pub(super) fn release_failure(name: &ServiceName, deployed: &Deployed, attempt: 
         cause: format!("the release command `{command}` {result}"),
         evidence: evidence(result),
         fix: logs,
-        asked: false,
+        is_user_requested: false,
     })
 }
 
 fn evidence(result: &AttemptResult) -> Vec<Evidence> {
     match result {
         AttemptResult::Exited { last_lines, .. } => last_lines.iter().cloned().map(Evidence::Printed).collect(),
-        AttemptResult::Cancelled(_) | AttemptResult::NotBegun { .. } | AttemptResult::Unknown { .. } => Vec::new(),
+        AttemptResult::Cancelled(_) | AttemptResult::NotStarted { .. } | AttemptResult::Unknown { .. } => Vec::new(),
     }
 }
 
@@ -80,5 +80,10 @@ pub(super) fn run_failure(name: &ServiceName, deployed: &Deployed) -> Option<Rol
     let last = deployed.attempts.last_run().filter(|last| last.revision == deployed.template() && last.has_failed())?;
     let result = &last.ended.as_ref()?.result;
     let fix = Some(format!("correct it and deploy it, or run it again: orca job run {name}"));
-    Some(RolloutFailure { cause: format!("the job `{name}` {result}"), evidence: evidence(result), fix, asked: false })
+    Some(RolloutFailure {
+        cause: format!("the job `{name}` {result}"),
+        evidence: evidence(result),
+        fix,
+        is_user_requested: false,
+    })
 }

@@ -134,7 +134,7 @@ fn fix(view: View<'_>, host: &str, failure: &CertificateFailure) -> String {
     let dead = reachability::dead_nodes(view.state, &[], &failure.detail);
 
     match failure.problem {
-        Problem::Connection | Problem::WrongAnswer if !dead.is_empty() => {
+        Problem::Connection | Problem::WrongResponse if !dead.is_empty() => {
             format!("{host} points to a node that is down: start {}, or remove the DNS record; {retry}", dead.join(" and "))
         }
         Problem::Other if settings.dns_zone(host).is_some() => {
@@ -162,7 +162,7 @@ fn fix(view: View<'_>, host: &str, failure: &CertificateFailure) -> String {
             "open ports 80 and 443 to the internet, also at your provider, and check that {host} has only the \
              addresses of this cluster; {retry}"
         ),
-        Problem::WrongAnswer => format!(
+        Problem::WrongResponse => format!(
             "make {host} point only to this cluster (A and AAAA records), and let a proxy or CDN in front pass on \
              /.well-known/acme-challenge/; {retry}"
         ),
@@ -249,7 +249,7 @@ mod tests {
         "#]],
         );
         check_missing(
-            Problem::WrongAnswer,
+            Problem::WrongResponse,
             "the key authorization is wrong: got \"<html>\"",
             &expect![[r#"
                 certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: another server responds at this name

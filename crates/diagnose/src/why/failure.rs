@@ -22,7 +22,7 @@ pub fn explain_failure(view: View<'_>, name: &ServiceName, cause: FailureCause<'
             let reason = unready(view, name, &[]).map(|diagnosis| format!(": {}", diagnosis.cause));
             failure(format!("no replica was ready{}", reason.unwrap_or_default()), None)
         }
-        FailureCause::NoRoom { refused } => no_room(view, refused),
+        FailureCause::NoCapacity { refused } => no_room(view, refused),
         FailureCause::VolumeUnavailable { volume, record } => volume::volume_failure(view, name, volume, record),
         FailureCause::DependencyNotReady { service } => unready_dependency(view, name, service),
         FailureCause::DependencyRolledBack { service, revision } => failure(
@@ -66,7 +66,7 @@ fn canary_errors(
         ),
         evidence: vec![format!("{old} at the same time: {}", succeeded(stable)).into()],
         fix: Some(format!("read its log: orca logs {name} --since 10m")),
-        asked: false,
+        is_user_requested: false,
     }
 }
 
@@ -77,7 +77,7 @@ fn request_errors(name: &ServiceName, new: RequestCounts, old: RequestCounts) ->
         fix: Some(format!(
             "if it only needs more time to start, set `health`; otherwise read its log: orca logs {name} --since 10m"
         )),
-        asked: false,
+        is_user_requested: false,
     }
 }
 
@@ -86,5 +86,5 @@ fn failed_share(counts: RequestCounts) -> String {
 }
 
 fn failure(cause: String, fix: Option<String>) -> RolloutFailure {
-    RolloutFailure { cause, evidence: Vec::new(), fix, asked: false }
+    RolloutFailure { cause, evidence: Vec::new(), fix, is_user_requested: false }
 }

@@ -29,5 +29,5 @@ pub(super) fn unavailable(view: View<'_>, request: GpuRequest, refused: &BTreeMa
         let error = error.map(|error| format!(" ({error})")).unwrap_or_default();
         format!("{}: {reason}{error}", view.state.node_name(*node))
     });
-    Diagnosis::new(Code::NoRoom, cause, fix).seen(node_reasons)
+    Diagnosis::new(Code::NoCapacity, cause, fix).seen(node_reasons)
 }

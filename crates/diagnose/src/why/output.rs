@@ -123,7 +123,7 @@ pub fn reachable(view: View<'_>, name: &ServiceName) -> Vec<Reachable> {
     let others = others.filter(|(other, deployed)| other.project == name.project || deployed.spec().internal);
     let described = others.map(|(other, deployed)| {
         let is_ready = view.state.placements_of(other).any(|(id, placement)| {
-            !view.inventory.is_silent(placement.node, view.now)
+            !view.inventory.is_unreachable(placement.node, view.now)
                 && view.inventory.replica(placement.node, id).is_some_and(|report| report.phase == Phase::Ready)
         });
         let image = match &deployed.spec().source {
@@ -170,7 +170,7 @@ impl Decisive {
             }
         }
 
-        if advice.code == Some(Code::NotProcessOne) && spec.init == Some(false) {
+        if advice.code == Some(Code::NotPidOne) && spec.init == Some(false) {
             "`init = false` is already set: make the image's entry point start it with `exec`"
                 .clone_into(&mut advice.fix);
         }

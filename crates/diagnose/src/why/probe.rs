@@ -19,7 +19,7 @@ const SLOW_PROBES_MIN: u32 = 3;
 pub struct ProbeObservation<'a> {
     pub purpose: ProbeKind,
     pub check: &'a str,
-    pub saw: &'a ProbeFailure,
+    pub probe_failure: &'a ProbeFailure,
     pub tries: u32,
     pub for_ms: u64,
     pub listening: Option<&'a [SocketAddr]>,
@@ -55,7 +55,7 @@ impl ProbeObservation<'_> {
 }
 
 pub fn failing(spec: &Service, observation: ProbeObservation<'_>) -> Diagnosis {
-    let ProbeObservation { check, saw, tries, for_ms, .. } = observation;
+    let ProbeObservation { check, probe_failure, tries, for_ms, .. } = observation;
     let duration = format!("{:.1} s", for_ms as f64 / 1000.0);
     let probe = match observation.purpose {
         ProbeKind::Readiness => spec.readiness.as_ref(),
@@ -73,7 +73,7 @@ pub fn failing(spec: &Service, observation: ProbeObservation<'_>) -> Diagnosis {
         Some(Probe { check: Check::Grpc, .. }) => {
             diagnose_listener(spec, observation).unwrap_or_else(|| diagnose_grpc(observation))
         }
-        Some(Probe { check: Check::Tcp | Check::OfImage, .. }) | None => {
+        Some(Probe { check: Check::Tcp | Check::ImageHealthcheck, .. }) | None => {
             diagnose_listener(spec, observation).unwrap_or_else(|| diagnose_tcp(observation))
         }
     };
@@ -83,9 +83,9 @@ pub fn failing(spec: &Service, observation: ProbeObservation<'_>) -> Diagnosis {
     }
 
     let times = if tries == 1 { "1 try".to_owned() } else { format!("{tries} tries") };
-    let attempts = format!("{check} -> {}, {times} in {duration}", saw_words(saw));
+    let attempts = format!("{check} -> {}, {times} in {duration}", saw_words(probe_failure));
     diagnosis.evidence.insert(0, Evidence::Seen(attempts));
-    if let ProbeFailure::Exit { output, .. } = saw
+    if let ProbeFailure::Exit { output, .. } = probe_failure
         && !output.is_empty()
     {
         diagnosis.evidence.push(Evidence::Seen(format!("it printed: {output}")));
@@ -97,7 +97,9 @@ pub fn failing(spec: &Service, observation: ProbeObservation<'_>) -> Diagnosis {
 pub fn slow(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     view.state.placements_of(name).find_map(|(id, placement)| {
         let report = view.inventory.replica(placement.node, id)?;
-        let Cause::ProbeFailing { check, tries, for_ms, .. } = &report.trouble.as_ref()?.cause else { return None };
+        let Cause::ProbeFailing { check, tries, for_ms, .. } = &report.current_error.as_ref()?.cause else {
+            return None;
+        };
         if report.slow_probes() < SLOW_PROBES_MIN {
             return None;
         }
@@ -119,13 +121,13 @@ pub fn start_timeout_evidence(
     spec: &Service,
     report: &ReplicaReport,
 ) -> Option<Evidence> {
-    let Cause::ProbeFailing { for_ms, .. } = report.trouble.as_ref()?.cause else { return None };
+    let Cause::ProbeFailing { for_ms, .. } = report.current_error.as_ref()?.cause else { return None };
     if report.phase != Phase::Starting {
         return None;
     }
 
     if let Some(exit) = &report.last_exit
-        && let ExitReason::NotAlive { start_timeout_secs: Some(seconds), .. } = exit.ending
+        && let ExitReason::NotAlive { start_timeout_secs: Some(seconds), .. } = exit.end_reason
     {
         return Some(Evidence::Seen(format!("its previous start was aborted after {seconds} s")));
     }
@@ -143,7 +145,7 @@ pub fn start_timeout_evidence(
 
 /// Diagnoses a process that does not listen on the probed address.
 fn diagnose_listener(spec: &Service, observation: ProbeObservation<'_>) -> Option<Diagnosis> {
-    if !matches!(observation.saw, ProbeFailure::Refused | ProbeFailure::TimedOut) {
+    if !matches!(observation.probe_failure, ProbeFailure::Refused | ProbeFailure::TimedOut) {
         return None;
     }
 
@@ -179,12 +181,12 @@ fn diagnose_listener(spec: &Service, observation: ProbeObservation<'_>) -> Optio
 }
 
 fn diagnose_http(observation: ProbeObservation<'_>, path: &str, timeout: u64, host: Option<&str>) -> Diagnosis {
-    let ProbeObservation { check, saw, .. } = observation;
+    let ProbeObservation { check, probe_failure, .. } = observation;
     let probe = observation.probe();
     let table = observation.table();
     let passing_state = observation.passing_state();
 
-    match saw {
+    match probe_failure {
         ProbeFailure::Status(404) => Diagnosis::new(
             Code::ProbeStatus,
             format!("its {probe} requests {path}, and the service answers 404: the path does not exist"),
@@ -229,7 +231,7 @@ fn diagnose_http(observation: ProbeObservation<'_>, path: &str, timeout: u64, ho
 /// Diagnoses the image's own health check, which is not in the service file.
 fn diagnose_image_check(observation: ProbeObservation<'_>) -> Diagnosis {
     const ALTERNATIVE: &str = "or give the service a `readiness` probe, which replaces this check";
-    match observation.saw {
+    match observation.probe_failure {
         ProbeFailure::TimedOut => Diagnosis::new(
             Code::ProbeTimeout,
             "the HEALTHCHECK of its image does not finish within the timeout that the image sets",
@@ -242,14 +244,14 @@ fn diagnose_image_check(observation: ProbeObservation<'_>) -> Diagnosis {
         ),
         ProbeFailure::Refused | ProbeFailure::Status(_) | ProbeFailure::Error(_) => Diagnosis::new(
             Code::ProbeCommand,
-            format!("the HEALTHCHECK of its image cannot be run: {}", saw_words(observation.saw)),
+            format!("the HEALTHCHECK of its image cannot be run: {}", saw_words(observation.probe_failure)),
             format!("correct it in the image, {ALTERNATIVE}"),
         ),
     }
 }
 
 fn diagnose_grpc(observation: ProbeObservation<'_>) -> Diagnosis {
-    let cause = format!("its gRPC health check fails: {}", saw_words(observation.saw));
+    let cause = format!("its gRPC health check fails: {}", saw_words(observation.probe_failure));
     Diagnosis::new(
         Code::ProbeGrpc,
         cause,
@@ -258,17 +260,18 @@ fn diagnose_grpc(observation: ProbeObservation<'_>) -> Diagnosis {
 }
 
 fn diagnose_tcp(observation: ProbeObservation<'_>) -> Diagnosis {
-    let cause = format!("its {} fails: {} -> {}", observation.probe(), observation.check, saw_words(observation.saw));
+    let cause =
+        format!("its {} fails: {} -> {}", observation.probe(), observation.check, saw_words(observation.probe_failure));
     Diagnosis::new(Code::ProbeFailing, cause, "read its logs to find out why it does not answer")
 }
 
 fn diagnose_command(observation: ProbeObservation<'_>, timeout: u64) -> Diagnosis {
-    let ProbeObservation { check, saw, .. } = observation;
+    let ProbeObservation { check, probe_failure, .. } = observation;
     let probe = observation.probe();
     let table = observation.table();
     let passing_state = observation.passing_state();
 
-    match saw {
+    match probe_failure {
         ProbeFailure::TimedOut => Diagnosis::new(
             Code::ProbeTimeout,
             format!("the command of its {probe} does not finish within {timeout} s: {check}"),
@@ -283,7 +286,7 @@ fn diagnose_command(observation: ProbeObservation<'_>, timeout: u64) -> Diagnosi
         ),
         ProbeFailure::Refused | ProbeFailure::Status(_) | ProbeFailure::Error(_) => Diagnosis::new(
             Code::ProbeCommand,
-            format!("the command of its {probe} cannot be run in the container: {}", saw_words(saw)),
+            format!("the command of its {probe} cannot be run in the container: {}", saw_words(probe_failure)),
             format!("correct `exec` in {table}: name a program in the image, then its arguments"),
         ),
     }

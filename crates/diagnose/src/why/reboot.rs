@@ -26,7 +26,7 @@ pub fn stopped_with_machine(view: View<'_>, id: ReplicaId, exit: &Exit) -> Optio
         _ => false,
     };
 
-    (exit.ending == ExitReason::Own && !exit.out_of_memory && is_from_before_start).then(|| {
+    (exit.end_reason == ExitReason::Own && !exit.out_of_memory && is_from_before_start).then(|| {
         let node = view.state.node_name(placement.node);
         let cause = format!("it stopped when {node} or its Docker engine went down, as in a reboot or power failure");
         let fix = format!("none for the service; if this was unexpected, run `journalctl -b -1 -e` on {node}");

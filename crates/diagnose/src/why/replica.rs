@@ -1,7 +1,7 @@
 //! Describes the problems of one replica: each [`Cause`], and the way in which it exited.
 
 use orca_cluster::view::View;
-use orca_model::diagnosis::{Code, Diagnosis, phase_word};
+use orca_model::diagnosis::{Code, Diagnosis, phase_label};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::replica::{
     CRASH_LOOP_AFTER, Cause, Engine, Exit, ExitReason, Phase, ProbeFailure, Pulling, ReplicaError, ReplicaReport,
@@ -27,9 +27,9 @@ pub fn replica(
     id: ReplicaId,
     report: &ReplicaReport,
 ) -> Option<Diagnosis> {
-    if report.phase == Phase::Ready && report.on_trial {
+    if report.phase == Phase::Ready && report.is_probe_unconfirmed {
         // The replica is ready according to its previous probe.
-        let error = report.trouble.as_ref()?;
+        let error = report.current_error.as_ref()?;
         let mut diagnosis = diagnose_cause(view, name, spec, report, &error.cause);
         diagnosis.cause = format!("it serves, but fails its changed probe: {}", diagnosis.cause);
         diagnosis.replica = Some(id);
@@ -39,18 +39,22 @@ pub fn replica(
     if matches!(report.phase, Phase::Ready | Phase::Stopping | Phase::Gone) {
         return None;
     }
-    let Some(error) = &report.trouble else {
+    let Some(error) = &report.current_error else {
         return Some(in_progress(name, id, report.phase, report.pulling));
     };
 
     let mut diagnosis = match (&error.cause, &report.last_exit) {
         // An engine outage does not explain the failure if the container responds or is probed through the engine.
-        (Cause::ProbeFailing { saw: saw @ (ProbeFailure::Refused | ProbeFailure::TimedOut), .. }, _)
-            if report.service_address().is_some()
-                && let Some(outage) = engine_outage(view, id) =>
+        (
+            Cause::ProbeFailing {
+                probe_failure: probe_failure @ (ProbeFailure::Refused | ProbeFailure::TimedOut), ..
+            },
+            _,
+        ) if report.service_address().is_some()
+            && let Some(outage) = engine_outage(view, id) =>
         {
             let cause = format!("{}, and neither does its container, which probably stopped with Docker", outage.cause);
-            Diagnosis { cause, ..outage }.seen([format!("its probe: {}", saw_words(saw))])
+            Diagnosis { cause, ..outage }.seen([format!("its probe: {}", saw_words(probe_failure))])
         }
         (Cause::Exited | Cause::Vanished, Some(exit)) => exited(view, name, spec, id, report, exit),
         (Cause::ProbeFailing { for_ms, .. }, Some(exit)) if is_about_to_exit_again(report, exit, *for_ms) => {
@@ -67,7 +71,7 @@ pub fn replica(
 
 /// The replica has no problem but is not ready yet.
 pub fn in_progress(name: &ServiceName, id: ReplicaId, phase: Phase, pulling: Option<Pulling>) -> Diagnosis {
-    let activity = pulling.map_or_else(|| phase_word(phase).to_owned(), |pulling| pulling.to_string());
+    let activity = pulling.map_or_else(|| phase_label(phase).to_owned(), |pulling| pulling.to_string());
     Diagnosis {
         code: Code::Starting,
         cause: format!("{name}/{id} is {activity}"),
@@ -83,7 +87,7 @@ pub fn engine_outage(view: View<'_>, id: ReplicaId) -> Option<Diagnosis> {
     let Engine::Unreachable { reason } = &view.inventory.observed(node)?.facts.containers else { return None };
     let node = view.state.node_name(node);
     let cause = format!("Docker on {node} does not answer");
-    let mut diagnosis = Diagnosis::new(Code::EngineAway, cause, format!("on {node}: systemctl start docker"));
+    let mut diagnosis = Diagnosis::new(Code::EngineUnreachable, cause, format!("on {node}: systemctl start docker"));
     diagnosis.replica = Some(id);
     Some(diagnosis.seen([reason.clone()]))
 }
@@ -91,7 +95,7 @@ pub fn engine_outage(view: View<'_>, id: ReplicaId) -> Option<Diagnosis> {
 /// A crash-looping replica is unready between exits, but the exits are the real problem.
 fn is_about_to_exit_again(report: &ReplicaReport, exit: &Exit, probed_ms: u64) -> bool {
     // After a start that timed out, the failing probe is the more specific cause.
-    if matches!(exit.ending, ExitReason::NotAlive { start_timeout_secs: Some(_), .. }) {
+    if matches!(exit.end_reason, ExitReason::NotAlive { start_timeout_secs: Some(_), .. }) {
         return false;
     }
     report.failures > 0 && report.phase == Phase::Starting && probed_ms < exit.after_ms + OUTLIVED_MS
@@ -201,7 +205,7 @@ pub fn diagnose_cause(
             ),
         )
         .seen([reason.clone()]),
-        Cause::ModuleInvalid { reason, passing: _ } => {
+        Cause::ModuleInvalid { reason, is_transient: _ } => {
             let (problem, fix) = reason.split_once("; ").unwrap_or_else(|| (reason, module_fix(reason)));
             // The details follow ": ". Interface names contain a colon without a space.
             let (problem, details) =
@@ -215,7 +219,7 @@ pub fn diagnose_cause(
             "deploy it again from its files, which uploads the module",
         )
         .seen([format!("sha256:{digest}")]),
-        Cause::NotAlive { check, saw } => not_alive(check, &saw_words(saw), ""),
+        Cause::NotAlive { check, probe_failure } => not_alive(check, &saw_words(probe_failure), ""),
         Cause::Exited => Diagnosis::new(Code::Exited, "its process exited", format!("orca logs {name}")),
         Cause::Vanished => removed(name),
         Cause::Lost => Diagnosis::new(
@@ -232,11 +236,11 @@ pub fn diagnose_cause(
                 name.service
             ),
         ),
-        Cause::ProbeFailing { purpose, check, saw, tries, for_ms, listening } => {
+        Cause::ProbeFailing { purpose, check, probe_failure, tries, for_ms, listening } => {
             let observation = probe::ProbeObservation {
                 purpose: *purpose,
                 check,
-                saw,
+                probe_failure,
                 tries: *tries,
                 for_ms: *for_ms,
                 listening: listening.as_deref(),
@@ -323,10 +327,10 @@ fn pull_failed(name: &ServiceName, image: &str, reason: &str, present: bool) -> 
     Diagnosis::new(Code::PullFailed, format!("image {image} could not be pulled: {reason}"), fix)
 }
 
-fn not_alive(check: &str, saw: &str, times: &str) -> Diagnosis {
+fn not_alive(check: &str, probe_failure: &str, times: &str) -> Diagnosis {
     Diagnosis::new(
         Code::NotAlive,
-        format!("its liveness probe failed, so it was killed and restarted{times}: {check} -> {saw}"),
+        format!("its liveness probe failed, so it was killed and restarted{times}: {check} -> {probe_failure}"),
         "read its logs to find out what blocks it; if it is only slow, raise `timeout_secs` or `failure_threshold`",
     )
 }
@@ -370,23 +374,28 @@ pub fn exited(
         _ => String::new(),
     };
     // The output of a process that was killed from outside does not explain its exit.
-    let is_own_exit = exit.ending == ExitReason::Own && !exit.out_of_memory && !matches!(exit.code, 137 | 143);
+    let is_own_exit = exit.end_reason == ExitReason::Own && !exit.out_of_memory && !matches!(exit.code, 137 | 143);
     let decisive_line = is_own_exit.then(|| decisive(&exit.last_lines)).flatten();
     let decisive_line = decisive_line.filter(|line| exit.code != 0 || line.is_recognized() && line.is_error());
 
-    let mut diagnosis = match &exit.ending {
+    let mut diagnosis = match &exit.end_reason {
         ExitReason::Removed => removed(name),
-        ExitReason::NotAlive { check, saw, start_timeout_secs: None } => not_alive(check, &saw_words(saw), &times),
-        ExitReason::NotAlive { check, saw, start_timeout_secs: Some(seconds) } => Diagnosis::new(
+        ExitReason::NotAlive { check, probe_failure, start_timeout_secs: None } => {
+            not_alive(check, &saw_words(probe_failure), &times)
+        }
+        ExitReason::NotAlive { check, probe_failure, start_timeout_secs: Some(seconds) } => Diagnosis::new(
             Code::NotAlive,
-            format!("it was not ready within {seconds} s, so it was restarted{times}: {check} -> {}", saw_words(saw)),
+            format!(
+                "it was not ready within {seconds} s, so it was restarted{times}: {check} -> {}",
+                saw_words(probe_failure)
+            ),
             "read its logs to find out what blocks its start; if it is only slow, raise `ready_timeout_secs`",
         ),
         ExitReason::WithEngine => ended_with_engine(),
         ExitReason::Own => describe_own_exit(view, name, spec, exit, decisive_line.as_ref(), &times),
     };
 
-    if !matches!(exit.ending, ExitReason::Removed | ExitReason::WithEngine) {
+    if !matches!(exit.end_reason, ExitReason::Removed | ExitReason::WithEngine) {
         quote_last_lines(&mut diagnosis.evidence, exit, decisive_line.map(|line| line.at));
     }
     diagnosis.replica = Some(id);

@@ -68,7 +68,7 @@ impl World {
             admitted: NOW,
             dead: false,
             role: Default::default(),
-            duty: Default::default(),
+            availability: Default::default(),
             root: None,
             witness: false,
         };
@@ -126,7 +126,7 @@ impl World {
     }
 
     fn report(&mut self, service: &str, replica: ReplicaId, phase: Phase) -> &mut ReplicaReport {
-        let report = ReplicaReport::bare(name(service), Revision(1), phase, Timestamp(NOW.0 - 9_000));
+        let report = ReplicaReport::minimal(name(service), Revision(1), phase, Timestamp(NOW.0 - 9_000));
         self.observed.replicas.insert(replica, Arc::new(report));
         self.reported(replica)
     }
@@ -176,7 +176,7 @@ fn render(diagnosis: Option<Diagnosis>) -> String {
 #[track_caller]
 fn check_error(extra_toml: &str, phase: Phase, cause: Cause, expect: &Expect) {
     let mut world = World::new(extra_toml);
-    world.report("api", R7, phase).trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
+    world.report("api", R7, phase).current_error = Some(ReplicaError { at: NOW, cause, retry_at: None });
     world.assert_diagnosis(expect);
 }
 
@@ -187,7 +187,7 @@ fn exit(code: i64, lines: &[&str]) -> Exit {
         out_of_memory: false,
         after_ms: 340,
         last_lines: lines.iter().map(|line| (*line).to_owned()).collect(),
-        ending: ExitReason::Own,
+        end_reason: ExitReason::Own,
     }
 }
 
@@ -197,16 +197,17 @@ fn check_exit(extra_toml: &str, failures: u32, exit: Exit, expect: &Expect) {
     let mut world = World::new(extra_toml);
     let report = world.report("api", R7, Phase::BackOff);
     (report.failures, report.last_exit) = (failures, Some(exit));
-    report.trouble = Some(ReplicaError { at: NOW, cause: Cause::Exited, retry_at: Some(NOW + Duration::from_secs(4)) });
+    report.current_error =
+        Some(ReplicaError { at: NOW, cause: Cause::Exited, retry_at: Some(NOW + Duration::from_secs(4)) });
     world.assert_diagnosis(expect);
 }
 
-fn probe(saw: ProbeFailure, listening: Option<&[&str]>) -> Cause {
+fn probe(probe_failure: ProbeFailure, listening: Option<&[&str]>) -> Cause {
     let listening = listening.map(|sockets| sockets.iter().map(|socket| socket.parse().unwrap()).collect());
     Cause::ProbeFailing {
         purpose: ProbeKind::Readiness,
         check: "GET /healthz".to_owned(),
-        saw,
+        probe_failure,
         tries: 14,
         for_ms: 10_000,
         listening,
@@ -228,7 +229,7 @@ fn rolled_back(ended: Timestamp) -> Receipt {
         failure: Some(rollout_failure()),
         gap_ms: None,
         was_ready: false,
-        tally: TrafficBaseline::default(),
+        proxy_counters: TrafficBaseline::default(),
     }
 }
 
@@ -237,7 +238,7 @@ fn rollout_failure() -> RolloutFailure {
         cause: "it exits with code 1 after 0.3 s".to_owned(),
         evidence: vec![Evidence::Printed("no DATABASE_URL".to_owned())],
         fix: Some("the reason is in its last lines".to_owned()),
-        asked: false,
+        is_user_requested: false,
     }
 }
 
@@ -278,7 +279,8 @@ fn a_rejected_probe_reports_the_host_header_that_was_sent() {
     let mut world = World::new("readiness.path = \"/healthz\"\n");
     let report = world.report("api", R7, Phase::Starting);
     report.address = Some("172.18.0.2:8080".parse().unwrap());
-    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(400), None), retry_at: None });
+    report.current_error =
+        Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(400), None), retry_at: None });
     world.assert_diagnosis(&expect![[r#"
         probe-status: its readiness probe is refused with status 400: GET /healthz was sent with `Host: 172.18.0.2:8080`
           GET /healthz -> status 400, 14 tries in 10.0 s
@@ -289,7 +291,7 @@ fn a_rejected_probe_reports_the_host_header_that_was_sent() {
 #[test]
 fn a_variable_that_is_too_long_is_named_with_its_size() {
     let too_long = orca_model::spec::size::TooLong {
-        what: orca_model::spec::size::OversizedPart::Variable("BIG".to_owned()),
+        part: orca_model::spec::size::OversizedPart::Variable("BIG".to_owned()),
         bytes: 140_004,
         max: 131_071,
     };
@@ -333,10 +335,10 @@ fn an_init_that_is_not_process_1_is_reported_with_the_fix() {
 
 #[test]
 fn a_failing_image_healthcheck_is_reported_with_its_output() {
-    let check = |saw| Cause::ProbeFailing {
+    let check = |probe_failure| Cause::ProbeFailing {
         purpose: ProbeKind::Readiness,
         check: orca_cluster::reconciler::health::CHECK_OF_IMAGE.to_owned(),
-        saw,
+        probe_failure,
         tries: 3,
         for_ms: 9_000,
         listening: None,
@@ -620,7 +622,7 @@ fn start_errors_are_diagnosed() {
 
 #[test]
 fn module_errors_are_diagnosed() {
-    let invalid = |reason: &str| Cause::ModuleInvalid { reason: reason.to_owned(), passing: false };
+    let invalid = |reason: &str| Cause::ModuleInvalid { reason: reason.to_owned(), is_transient: false };
     let core = "the module is a core module, not a component; build it as a component: `wasm-tools component new`";
     check_error(
         "",
@@ -746,15 +748,15 @@ fn each_kind_of_exit_has_its_own_diagnosis() {
     "#]],
     );
 
-    let ending = ExitReason::NotAlive {
+    let end_reason = ExitReason::NotAlive {
         check: "GET /healthz".to_owned(),
-        saw: ProbeFailure::TimedOut,
+        probe_failure: ProbeFailure::TimedOut,
         start_timeout_secs: None,
     };
     check_exit(
         "",
         3,
-        Exit { ending, ..exit(143, &["got signal 15"]) },
+        Exit { end_reason, ..exit(143, &["got signal 15"]) },
         &expect![[r#"
         not-alive: its liveness probe failed, so it was killed and restarted, 3 times in a row (crash-looping): GET /healthz -> no answer in time
           log: got signal 15
@@ -765,7 +767,7 @@ fn each_kind_of_exit_has_its_own_diagnosis() {
     check_exit(
         "",
         2,
-        Exit { ending: ExitReason::Removed, ..exit(137, &["bye"]) },
+        Exit { end_reason: ExitReason::Removed, ..exit(137, &["bye"]) },
         &expect![[r#"
         removed-outside: its container was removed by something other than Orca
           next try after 4 s
@@ -790,14 +792,15 @@ fn a_current_or_past_engine_outage_is_reported() {
     "#]]);
 
     let report = world.report("api", R7, Phase::Unready);
-    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(503), None), retry_at: None });
+    report.current_error =
+        Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(503), None), retry_at: None });
     report.address = Some("172.18.0.2:8080".parse().unwrap());
     assert!(!render(world.why()).starts_with("engine-away"), "it answers");
     let report = world.report("api", R7, Phase::Unready);
-    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
+    report.current_error = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
     assert!(!render(world.why()).starts_with("engine-away"), "a module needs no engine");
     world.report("api", R7, Phase::Unready).address = Some("172.18.0.2:8080".parse().unwrap());
-    world.reported(R7).trouble =
+    world.reported(R7).current_error =
         Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
     world.assert_diagnosis(&expect![[r#"
         engine-away: Docker on n1 does not answer, and neither does its container, which probably stopped with Docker
@@ -807,7 +810,7 @@ fn a_current_or_past_engine_outage_is_reported() {
     "#]]);
 
     world.observed.facts.containers = Engine::Ready { version: "28".to_owned() };
-    let exit = Exit { ending: ExitReason::WithEngine, ..exit(143, &["got signal 15"]) };
+    let exit = Exit { end_reason: ExitReason::WithEngine, ..exit(143, &["got signal 15"]) };
     let report = world.report("api", R7, Phase::Ready);
     (report.restarts, report.last_exit) = (1, Some(exit));
     world.assert_diagnosis(&expect![[r#"
@@ -823,19 +826,19 @@ fn a_start_that_will_exit_again_is_not_blamed_on_its_probe() {
     (report.failures, report.last_exit) = (2, Some(exit(1, &["no DATABASE_URL"])));
     let probe_error = |for_ms| {
         let check = "connect to port 8080".to_owned();
-        let saw = ProbeFailure::Refused;
+        let probe_failure = ProbeFailure::Refused;
         let purpose = ProbeKind::Readiness;
-        let cause = Cause::ProbeFailing { purpose, check, saw, tries: 2, for_ms, listening: None };
+        let cause = Cause::ProbeFailing { purpose, check, probe_failure, tries: 2, for_ms, listening: None };
         Some(ReplicaError { at: NOW, cause, retry_at: None })
     };
-    report.trouble = probe_error(100);
+    report.current_error = probe_error(100);
     world.assert_diagnosis(&expect![[r#"
         exited: it exited with code 1 after 0.3 s
           log: no DATABASE_URL
           fix: read its last lines for the reason; more with `orca logs shop/api`
     "#]]);
 
-    world.reported(R7).trouble = probe_error(20_000);
+    world.reported(R7).current_error = probe_error(20_000);
     world.assert_diagnosis(&expect![[r#"
         probe-failing: its readiness probe fails: connect to port 8080 -> connection refused
           connect to port 8080 -> connection refused, 2 tries in 20.0 s
@@ -1023,11 +1026,11 @@ fn other_probe_failures_are_explained_by_the_result() {
 fn a_changed_probe_that_fails_on_a_ready_replica_is_reported() {
     let mut world = World::new("[service.readiness]\npath = \"/healthz\"");
     let report = world.report("api", R7, Phase::Ready);
-    report.on_trial = true;
+    report.is_probe_unconfirmed = true;
     world.assert_diagnosis(&expect!["nothing"]);
 
     let error = ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(404), None), retry_at: None };
-    world.reported(R7).trouble = Some(error);
+    world.reported(R7).current_error = Some(error);
     world.assert_diagnosis(&expect![[r#"
         probe-status: it serves, but fails its changed probe: its readiness probe requests /healthz, and the service answers 404: the path does not exist
           GET /healthz -> status 404, 14 tries in 10.0 s
@@ -1039,12 +1042,12 @@ fn a_changed_probe_that_fails_on_a_ready_replica_is_reported() {
 fn a_changed_liveness_probe_is_reported_as_a_liveness_probe() {
     let mut world = World::new("[service.liveness]\npath = \"/alive\"");
     let report = world.report("api", R7, Phase::Ready);
-    report.on_trial = true;
+    report.is_probe_unconfirmed = true;
     let purpose = ProbeKind::Liveness;
     let check = "GET /alive".to_owned();
-    let saw = ProbeFailure::Status(404);
-    let cause = Cause::ProbeFailing { purpose, check, saw, tries: 3, for_ms: 3_000, listening: None };
-    report.trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
+    let probe_failure = ProbeFailure::Status(404);
+    let cause = Cause::ProbeFailing { purpose, check, probe_failure, tries: 3, for_ms: 3_000, listening: None };
+    report.current_error = Some(ReplicaError { at: NOW, cause, retry_at: None });
     world.assert_diagnosis(&expect![[r#"
         probe-status: it serves, but fails its changed probe: its liveness probe requests /alive, and the service answers 404: the path does not exist
           GET /alive -> status 404, 3 tries in 3.0 s
@@ -1126,7 +1129,7 @@ fn invalid_responses_are_reported_with_their_defect() {
     let diagnose = |extra_toml: &str, ago: u64, counts: &[(ResponseDefect, u64)]| {
         let mut world = World::new(extra_toml);
         let defects = ResponseDefects { counts: counts.iter().copied().collect(), last: Timestamp(NOW.0 - ago) };
-        world.observed.traffic.faults.insert(R7, defects);
+        world.observed.traffic.defects.insert(R7, defects);
         render(world.why())
     };
 
@@ -1166,11 +1169,11 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
         world.state.placements.clear();
         let refused =
             reasons.iter().enumerate().map(|(index, reason)| (NodeId(index as u64 + 1), reason.clone())).collect();
-        world.waiting = vec![Waiting::ForRoom { refused }];
+        world.waiting = vec![Waiting::ForCapacity { refused }];
         world.assert_diagnosis(&expect);
     };
     let gib = |n: u64| Memory(n << 30);
-    let memory = |free| NodeRejection::Memory { wanted: gib(8), free: gib(free), total: gib(16) };
+    let memory = |free| NodeRejection::Memory { required: gib(8), free: gib(free), total: gib(16) };
 
     check(
         &[memory(2), memory(3)],
@@ -1182,7 +1185,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
     "#]],
     );
     check(
-        &[NodeRejection::Cpu { wanted: Cpu(4000), free: Cpu(500), total: Cpu(2000) }],
+        &[NodeRejection::Cpu { required: Cpu(4000), free: Cpu(500), total: Cpu(2000) }],
         expect![[r#"
         no-room: no node has 4 unreserved CPUs
           n1: cpu: 4 needed, 0.5 of 2 unreserved
@@ -1198,7 +1201,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
     "#]],
     );
     check(
-        &[NodeRejection::NotHeard, NodeRejection::Pinned { to: "n1".to_owned() }],
+        &[NodeRejection::Unreachable, NodeRejection::Pinned { to: "n1".to_owned() }],
         expect![[r#"
             node-silent: it is pinned to node `n1`, which is unreachable
               n1: it is unreachable
@@ -1209,7 +1212,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
 
     let elsewhere = NodeRejection::VolumeElsewhere { on: "n1".to_owned() };
     check(
-        &[NodeRejection::NotHeard, elsewhere.clone()],
+        &[NodeRejection::Unreachable, elsewhere.clone()],
         expect![[r#"
             node-silent: its volumes are on node `n1`, which is unreachable
               n1: it is unreachable
@@ -1236,7 +1239,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
     "#]],
     );
 
-    let label = NodeRejection::Label { key: "zone".to_owned(), wanted: "eu".to_owned(), has: Some("us".to_owned()) };
+    let label = NodeRejection::Label { key: "zone".to_owned(), required: "eu".to_owned(), has: Some("us".to_owned()) };
     check(
         std::slice::from_ref(&label),
         expect![[r#"
@@ -1257,7 +1260,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
 
     let no_engine = NodeRejection::NoEngine { reason: "no such file".to_owned() };
     check(
-        &[NodeRejection::Drained, NodeRejection::NotHeard],
+        &[NodeRejection::Drained, NodeRejection::Unreachable],
         expect![[r#"
             node-drained: every node it could run on is drained
               n1: it is drained
@@ -1321,7 +1324,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
         "#]],
     );
     check(
-        &[NodeRejection::NotHeard],
+        &[NodeRejection::Unreachable],
         expect![[r#"
             no-node: every node it could run on is unreachable
               n1: it is unreachable
@@ -1349,7 +1352,7 @@ fn a_dependency_is_named_with_its_own_cause() {
     "#]]);
 
     let report = world.report("db", ReplicaId(8), Phase::BackOff);
-    report.trouble =
+    report.current_error =
         Some(ReplicaError { at: NOW, cause: Cause::SecretMissing { name: "PW".to_owned() }, retry_at: None });
     world.assert_diagnosis(&expect![[r#"
         dependency: it depends on `db`, which is not ready: secret PW, which it needs, is not set
@@ -1364,13 +1367,13 @@ fn an_abandoned_update_is_reported_until_the_next_one() {
         to: Revision(2),
         from: Some(Revision(1)),
         started: NOW,
-        direction: Direction::Back { why: rollout_failure() },
+        direction: Direction::Back { reason: rollout_failure() },
         promoted: false,
         from_zero: false,
         baseline: None,
         replaced: 0,
         cut: 0,
-        left: None,
+        downtime_start: None,
         trial: None,
         verification: None,
     };
@@ -1407,7 +1410,7 @@ fn an_exit_before_readiness_is_the_cause_of_the_rollout_failure() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Starting);
     (report.failures, report.last_exit) = (2, Some(exit(9, &["no licence"])));
-    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Refused, None), retry_at: None });
+    report.current_error = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Refused, None), retry_at: None });
     let failure = world.with(|view| {
         let spec = view.state.services[&name("api")].spec();
         replica_failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
@@ -1436,7 +1439,8 @@ fn evidence_text(failure: &RolloutFailure) -> String {
 fn a_rollout_failure_states_the_cause_and_the_duration() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Starting);
-    report.trouble = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(500), None), retry_at: None });
+    report.current_error =
+        Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(500), None), retry_at: None });
     let failure = world.with(|view| {
         let id = name("api");
         let spec = view.state.services[&name("api")].spec();
@@ -1465,7 +1469,7 @@ fn routes_are_named_as_they_are_written() {
     "#]]);
 
     world.api().removal = Some(Removal { volumes: false, hands_over: true });
-    world.waiting = vec![Waiting::ForTaker { route: RouteKey(route), service: name("old") }];
+    world.waiting = vec![Waiting::ForRouteHandover { route: RouteKey(route), service: name("old") }];
     world.assert_diagnosis(&expect![[r#"
         removing: it is being removed, and answers /x/* until shop/old is ready to take over
           fix: orca why shop/old; to keep it, put `api` back into the files and deploy; to remove it now: orca rm shop/api
@@ -1483,12 +1487,12 @@ fn a_replica_that_cannot_be_stopped_is_reported_although_none_serves() {
     let report = world.report("api", R7, Phase::Stopping);
     // The error predates the stop instruction.
     let before = Timestamp(report.since.0 - 1);
-    report.trouble = Some(ReplicaError { at: before, cause: Cause::Exited, retry_at: None });
+    report.current_error = Some(ReplicaError { at: before, cause: Cause::Exited, retry_at: None });
     world.assert_diagnosis(&expect!["nothing"]);
 
     let report = world.report("api", R7, Phase::Stopping);
     let retry_at = Some(NOW + Duration::from_secs(4));
-    report.trouble = Some(ReplicaError { at: NOW, cause: Cause::NoEngine { reason }, retry_at });
+    report.current_error = Some(ReplicaError { at: NOW, cause: Cause::NoEngine { reason }, retry_at });
     world.assert_diagnosis(&expect![[r#"
         no-engine: r7 should stop, but cannot be stopped: it is a container, but no Docker engine answers on its node
           nothing listens on /run/docker.sock
@@ -1497,14 +1501,14 @@ fn a_replica_that_cannot_be_stopped_is_reported_although_none_serves() {
     "#]]);
 
     let cause = Cause::Refused { reason: "device or resource busy".to_owned() };
-    world.report("api", R7, Phase::Stopping).trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
+    world.report("api", R7, Phase::Stopping).current_error = Some(ReplicaError { at: NOW, cause, retry_at: None });
     world.assert_diagnosis(&expect![[r#"
         refused: r7 should stop, but cannot be stopped: device or resource busy
           fix: read the log of its node's Docker engine; Orca keeps trying
     "#]]);
 
     world.report("api", R7, Phase::Ready);
-    world.observed.facts.fault = Some("no space left on device".to_owned());
+    world.observed.facts.error_message = Some("no space left on device".to_owned());
     world.assert_diagnosis(&expect![[r#"
         goal-not-taken: r7 should stop, but its node has not applied this instruction: n1 starts nothing new, because it cannot save its instructions to disk
           no space left on device
@@ -1525,7 +1529,7 @@ fn a_stuck_removal_is_reported_with_its_cause() {
     "#]]);
 
     let cause = Cause::VolumeBusy { volume: "shop/data".to_owned(), by: ReplicaId(8) };
-    world.report("api", R7, Phase::Stopping).trouble = Some(ReplicaError { at: NOW, cause, retry_at: None });
+    world.report("api", R7, Phase::Stopping).current_error = Some(ReplicaError { at: NOW, cause, retry_at: None });
     world.assert_diagnosis(&expect![[r#"
         volume-busy: r7 and its volumes cannot be removed: volume shop/data is in use by shop/other/r8
           fix: if the volume's data may be deleted: orca stop shop/other
@@ -1547,7 +1551,7 @@ fn a_node_that_does_not_apply_an_instruction_is_named() {
           fix: read the log of `orca server` on n1
     "#]]);
 
-    world.observed.facts.fault = Some("no space left on device".to_owned());
+    world.observed.facts.error_message = Some("no space left on device".to_owned());
     world.assert_diagnosis(&expect![[r#"
         goal-not-taken: n1 starts nothing new, because it cannot save its instructions to disk
           no space left on device
@@ -1586,8 +1590,8 @@ fn a_proxy_that_does_not_apply_new_routes_is_named() {
 #[test]
 fn a_schedule_whose_last_run_failed_is_named() {
     let mut world = World::new("");
-    let mut diagnose_after = |ending| {
-        let last = Some(LastRun { due: Timestamp(600_000), replica: Some(R7), ending });
+    let mut diagnose_after = |end_reason| {
+        let last = Some(LastRun { due: Timestamp(600_000), replica: Some(R7), end_reason });
         let record = ScheduleRecord { last, ..ScheduleRecord::default() };
         world.api().schedules.insert("*/10 * * * *".to_owned(), record);
         render(world.why())
@@ -1661,14 +1665,14 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
         added: 1,
         resized: Vec::new(),
         copied: CopyConsistency::Frozen,
-        why: None,
+        reason: None,
         origin: None,
     };
     world.state.backups.volumes.entry(volume).or_default().last = Some(last);
 
     let other = Node { name: "n2".to_owned(), ..world.state.nodes[&N1].clone() };
     world.state.nodes.insert(NodeId(2), other);
-    world.waiting = vec![Waiting::ForNode { node: N1, last_heard: None }];
+    world.waiting = vec![Waiting::ForNode { node: N1, last_contact_at: None }];
     assert!(!render(world.why()).contains("backup"), "the node may only be slow");
 
     world.state.nodes.get_mut(&N1).unwrap().dead = true;

@@ -18,7 +18,7 @@ pub fn volume_failure(
     record: &VolumeRecord,
 ) -> RolloutFailure {
     let Diagnosis { cause, evidence, fix, .. } = diagnose(view, name, volume, record);
-    RolloutFailure { cause, evidence, fix, asked: false }
+    RolloutFailure { cause, evidence, fix, is_user_requested: false }
 }
 
 pub(super) fn unavailable(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
@@ -41,7 +41,9 @@ pub(super) fn with_restore(view: View<'_>, name: &ServiceName, deployed: &Deploy
         let node = state.nodes.get(&record.node).filter(|node| node.dead)?;
         Some((node, state.backups.volumes.get(volume)?.last.as_ref()?))
     });
-    let Some((node, snapshot)) = backed_up.filter(|_| diagnosis.code == Code::NodeSilent) else { return diagnosis };
+    let Some((node, snapshot)) = backed_up.filter(|_| diagnosis.code == Code::NodeUnreachable) else {
+        return diagnosis;
+    };
 
     let dead_node = &node.name;
     let target = restore_target(view, name);
@@ -103,7 +105,7 @@ fn diagnose(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &Vo
 /// The name of a node that can take the restored volumes, or a placeholder.
 fn restore_target<'a>(view: View<'a>, name: &ServiceName) -> &'a str {
     let state = view.state;
-    let usable = state.nodes.values().filter(|node| !node.dead && node.duty == Availability::Serve);
+    let usable = state.nodes.values().filter(|node| !node.dead && node.availability == Availability::Serve);
     let pinned = state.services.get(name).and_then(|deployed| deployed.spec().placement.node.as_ref());
     usable.min_by_key(|node| Some(&node.name) != pinned).map_or("NODE", |node| node.name.as_str())
 }

@@ -93,12 +93,12 @@ pub fn single_node(text: &str, name: &str, behavior: Behavior) -> World {
     world
 }
 
-fn probe(check: &str, saw: ProbeFailure, listening: Option<&[&str]>) -> Cause {
+fn probe(check: &str, probe_failure: ProbeFailure, listening: Option<&[&str]>) -> Cause {
     let listening = listening.map(|sockets| sockets.iter().map(|socket| socket.parse().unwrap()).collect());
     Cause::ProbeFailing {
         purpose: ProbeKind::Readiness,
         check: check.to_owned(),
-        saw,
+        probe_failure,
         tries: 40,
         for_ms: 90_000,
         listening,
@@ -126,7 +126,8 @@ fn set_certificate(world: &mut World, host: &str, not_after: Option<u64>, failur
         detail: detail.to_owned(),
         retry_at: Some(Timestamp(now.0 + DAY)),
     });
-    let host_record = HostCertificate { issued, order: None, failures: failures.into_iter().collect(), asked: false };
+    let host_record =
+        HostCertificate { issued, order: None, failures: failures.into_iter().collect(), retry_requested: false };
     world.change_state(|state| _ = state.certificates.hosts.insert(host.to_owned(), host_record));
     world.advance_secs(3);
 }
@@ -324,14 +325,14 @@ pub const FAULTS: &[Fault] = &[
         build: || {
             let text = "[[service]]\nname = \"search\"\nimage = \"acme/search:1\"\nport = 7700\nhealth = \"/health\"\n";
             let mut world = single_node(text, "shop/search", Behavior::Healthy);
-            let ending = ExitReason::NotAlive {
+            let end_reason = ExitReason::NotAlive {
                 check: "GET /health".to_owned(),
-                saw: ProbeFailure::TimedOut,
+                probe_failure: ProbeFailure::TimedOut,
                 start_timeout_secs: None,
             };
             world.set_behavior(
                 "shop/search",
-                Behavior::Restarted(orca_model::report::replica::Exit { ending, ..exit(143, &["indexing"]) }),
+                Behavior::Restarted(orca_model::report::replica::Exit { end_reason, ..exit(143, &["indexing"]) }),
             );
             world.advance_secs(30);
             world
@@ -377,7 +378,7 @@ pub const FAULTS: &[Fault] = &[
         build: || {
             let mut world = World::new(&["n1"]);
             let node = world.node("n1");
-            world.observed_mut(node).facts.fault = Some("No space left on device (os error 28)".to_owned());
+            world.observed_mut(node).facts.error_message = Some("No space left on device (os error 28)".to_owned());
             world.observed_mut(node).facts.disk_available = Memory(0);
             world.set_next_behavior(
                 "shop/site",
@@ -422,7 +423,7 @@ pub const FAULTS: &[Fault] = &[
         build: || {
             let mut world = World::new(&["n1", "n2", "n3"]);
             let node = world.node("n2");
-            world.apply(Command::SetNodeDuty { node, duty: Availability::Drain });
+            world.apply(Command::SetNodeAvailability { node, availability: Availability::Drain });
             let text = "[[service]]\nname = \"grafana\"\nimage = \"grafana/grafana:12\"\nport = 3000\n\
                         [service.placement]\nnode = \"n2\"\n";
             world.deploy("ops", text);
@@ -450,7 +451,7 @@ pub const FAULTS: &[Fault] = &[
         question: "cache was gone for a moment",
         build: || {
             let mut world = shop();
-            let removed = orca_model::report::replica::Exit { ending: ExitReason::Removed, ..exit(137, &[]) };
+            let removed = orca_model::report::replica::Exit { end_reason: ExitReason::Removed, ..exit(137, &[]) };
             world.set_behavior("shop/cache", Behavior::Restarted(removed));
             world.advance_secs(10);
             world

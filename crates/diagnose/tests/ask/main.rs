@@ -11,14 +11,14 @@ use std::fmt::Write as _;
 
 use faults::Fault;
 use orca_diagnose::ask::{Question, ask};
-use orca_model::diagnosis::answer::Answer;
+use orca_model::diagnosis::ask::AskResult;
 
 /// The minimum number of the forty faults whose first cause must be correct.
 const CORRECT_MIN: usize = 38;
 /// The same minimum for the twelve other faults.
 const OTHERS_CORRECT_MIN: usize = 9;
 
-fn render(answer: &Answer) -> String {
+fn render(answer: &AskResult) -> String {
     let mut text = format!("{}\n", answer.summary);
     for cause in &answer.causes {
         writeln!(text, "  {}: {} {:?}", cause.confidence, cause.text, cause.evidence).unwrap();

@@ -75,8 +75,9 @@ pub const OTHERS: &[Fault] = &[
             let text = "[[service]]\nname = \"nextcloud\"\nimage = \"nextcloud:31\"\nport = 80\nhealth = \"/status\"\n";
             let purpose = ProbeKind::Readiness;
             let check = "GET /status".to_owned();
-            let saw = ProbeFailure::Status(401);
-            let cause = Cause::ProbeFailing { purpose, check, saw, tries: 50, for_ms: 60_000, listening: None };
+            let probe_failure = ProbeFailure::Status(401);
+            let cause =
+                Cause::ProbeFailing { purpose, check, probe_failure, tries: 50, for_ms: 60_000, listening: None };
             single_node(text, "home/nextcloud", Behavior::Unready(cause))
         },
         words: &["401", "login"],

@@ -110,7 +110,7 @@ pub const REPORTED: &[Fault] = &[
             world.set_behavior("shop/worker", Behavior::Exits(out_of_memory()));
             world.settings("[backup]\nrepository = \"/var/backups/orca\"\n");
             let why = "the command before the backup ended with exit code 3".to_owned();
-            let record = Record { failure: Some(BackupFailure { at: world.now, why }), ..Record::default() };
+            let record = Record { failure: Some(BackupFailure { at: world.now, reason: why }), ..Record::default() };
             world.change_state(|state| _ = state.backups.volumes.insert("shop/data".parse().unwrap(), record));
             world.advance_minutes(5);
             world

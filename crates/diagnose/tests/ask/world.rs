@@ -71,7 +71,7 @@ fn empty_ciphertext() -> Ciphertext {
 
 pub fn exit(code: i64, lines: &[&str]) -> Exit {
     let last_lines = lines.iter().map(|line| (*line).to_owned()).collect();
-    Exit { at: START, code, out_of_memory: false, after_ms: 1_300, last_lines, ending: ExitReason::Own }
+    Exit { at: START, code, out_of_memory: false, after_ms: 1_300, last_lines, end_reason: ExitReason::Own }
 }
 
 pub fn out_of_memory() -> Exit {
@@ -301,13 +301,13 @@ impl World {
             restarts: 0,
             failures: 0,
             last_exit: None,
-            trouble: None,
+            current_error: None,
             usage: ReplicaUsage { memory: Memory(100 << 20), cpu: Cpu(50) },
             pulled: None,
             pulling: None,
-            unasked: None,
+            registry_error: None,
             ready_after_ms: Some(900),
-            on_trial: false,
+            is_probe_unconfirmed: false,
             runs: BTreeMap::new(),
         };
 
@@ -325,8 +325,8 @@ impl World {
                 report.last_exit = Some(Exit { at: placement.since + SECOND, ..exit(0, &[]) });
             }
             Behavior::Healthy => {}
-            Behavior::CannotStart(cause) => (report.phase, report.trouble) = (Phase::BackOff, error(cause)),
-            Behavior::Unready(cause) => (report.phase, report.trouble) = (Phase::Starting, error(cause)),
+            Behavior::CannotStart(cause) => (report.phase, report.current_error) = (Phase::BackOff, error(cause)),
+            Behavior::Unready(cause) => (report.phase, report.current_error) = (Phase::Starting, error(cause)),
             Behavior::Exits(exit) if is_once => {
                 report.phase = Phase::Ended;
                 report.last_exit = Some(Exit { at: placement.since + SECOND, ..exit });
@@ -338,7 +338,7 @@ impl World {
                 let last = placement.since + Duration::from_secs(5 * ((1 << tries) - 1) + 1);
                 (report.failures, report.restarts) = (tries + 1, tries);
                 report.last_exit = Some(Exit { at: last, ..exit });
-                (report.phase, report.trouble) = (Phase::BackOff, error(Cause::Exited));
+                (report.phase, report.current_error) = (Phase::BackOff, error(Cause::Exited));
             }
             Behavior::Restarted(exit) => {
                 report.restarts = 1;

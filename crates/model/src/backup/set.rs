@@ -207,7 +207,7 @@ mod tests {
             added: 1,
             resized: Vec::new(),
             copied: CopyConsistency::Frozen,
-            why: None,
+            reason: None,
             origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(letters.len()) }),
         });
         snapshots.collect()

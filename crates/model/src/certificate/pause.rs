@@ -27,8 +27,8 @@ impl HostCertificate {
             return None;
         }
         let renewal = self.issued.as_ref().filter(|issued| issued.directory == directory).map(|issued| issued.renew_at);
-        let due_at = renewal.filter(|_| !self.asked).unwrap_or_default();
-        let skips_backoff = self.asked || self.failures.back().is_some_and(|last| last.at > wall);
+        let due_at = renewal.filter(|_| !self.retry_requested).unwrap_or_default();
+        let skips_backoff = self.retry_requested || self.failures.back().is_some_and(|last| last.at > wall);
         let backoff_until = if skips_backoff { Timestamp::default() } else { backoff_end(self) };
         let protected_until = self.protected_until(directory).unwrap_or_default();
         Some(due_at.max(backoff_until).max(allowed_at(self, wall)).max(protected_until))
@@ -41,7 +41,7 @@ impl HostCertificate {
     }
 
     /// Whether the CA could not connect, and the next order should use port 443 instead of port 80.
-    pub fn has_another_port(&self) -> bool {
+    pub fn should_try_other_port(&self) -> bool {
         let Some(last) = self.failures.back().filter(|last| last.problem == Problem::Connection) else { return false };
         match consecutive_failures(self) {
             // The count no longer changes, but the orders are now at least an hour apart.
@@ -80,7 +80,7 @@ fn backoff_end(record: &HostCertificate) -> Timestamp {
         Problem::Connection if failure_count(record, Problem::Connection) == 1 => return last.at,
         Problem::Unreachable | Problem::Untrusted => exponential_delay(record, MINUTE, HOUR),
         Problem::RateLimited | Problem::Rejected => exponential_delay(record, HOUR, DAY),
-        Problem::Dns | Problem::Connection | Problem::WrongAnswer | Problem::Caa | Problem::Other => {
+        Problem::Dns | Problem::Connection | Problem::WrongResponse | Problem::Caa | Problem::Other => {
             let counted = record.failures.iter().filter(|failure| counts_against_limit(failure)).count();
             let without_delay =
                 failure_count(record, Problem::Interrupted) + failure_count(record, Problem::Connection).min(1);

@@ -9,7 +9,7 @@ use super::image::{ResolvedImage, newest, resolve};
 use crate::certificate::Untrusted;
 use crate::id::{Generation, Label, NodeId, Revision, ServiceName};
 use crate::secret::{SealedValue, SecretName};
-use crate::spec::image::{LocalImage, can_move};
+use crate::spec::image::{LocalImage, is_mutable_tag};
 use crate::spec::{Allowance, Project, Service, Settings, Source};
 use crate::state::{Deployed, RolloutFailure, State};
 
@@ -30,7 +30,8 @@ pub struct PutServices {
     /// Cancels the removal of a pruned service that is in `services` and is still handing over its routes. Entries of
     /// earlier versions refuse such a service.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub recalls: bool,
+    #[serde(rename = "recalls")]
+    pub cancels_removal: bool,
     /// The images to which the names of these services resolve on each node, where relevant. A name that resolves to
     /// another image counts as a change.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -57,7 +58,7 @@ impl PutServices {
             replace: true,
             if_generation: None,
             settings: None,
-            recalls: true,
+            cancels_removal: true,
             images: BTreeMap::new(),
             built: BTreeMap::new(),
             resolved: BTreeMap::new(),
@@ -66,7 +67,7 @@ impl PutServices {
     }
 
     /// Sets `built` to the entries of `images` for which no node knows a registry digest.
-    pub fn note_built(&mut self) {
+    pub fn record_built_images(&mut self) {
         let mut by_name: BTreeMap<&String, (bool, BTreeSet<NodeId>)> = BTreeMap::new();
         for (node, images) in &self.images {
             for (name, image) in images {
@@ -85,7 +86,7 @@ impl PutServices {
     pub fn resolve_images(&mut self, state: &State) {
         self.resolved.clear();
         let names: BTreeSet<String> = self.images.values().flat_map(BTreeMap::keys).cloned().collect();
-        for name in names.into_iter().filter(|name| can_move(name)) {
+        for name in names.into_iter().filter(|name| is_mutable_tag(name)) {
             let copies: Vec<&LocalImage> = self.images.values().filter_map(|images| images.get(&name)).collect();
             let Some(chosen) = newest(&copies).cloned() else { continue };
 
@@ -112,7 +113,7 @@ impl PutServices {
 
     /// The image names that may now resolve to another image than the running one: those that this deploy leaves
     /// unchanged.
-    pub fn images_that_may_have_moved<'a>(&'a self, state: &'a State) -> BTreeSet<&'a str> {
+    pub fn mutable_image_names<'a>(&'a self, state: &'a State) -> BTreeSet<&'a str> {
         let images = self.services.iter().filter_map(|(label, spec)| {
             let deployed = state.services.get(&ServiceName::new(self.project.clone(), label.clone()))?;
             pinned(deployed, spec).map(|(image, _)| image)
@@ -121,12 +122,12 @@ impl PutServices {
     }
 
     /// Removes the entries of `images` that cause no change, so that the log entry stays small.
-    pub fn forget_images_that_stayed(&mut self, state: &State) {
+    pub fn retain_changed_images(&mut self, state: &State) {
         let mut changed = BTreeSet::new();
         for (label, spec) in &self.services {
             let name = ServiceName::new(self.project.clone(), label.clone());
             let Some(deployed) = state.services.get(&name) else { continue };
-            if let Some((node, _, _)) = self.moved(state, &name, deployed, spec)
+            if let Some((node, _, _)) = self.find_changed_image(state, &name, deployed, spec)
                 && let Some((image, _)) = pinned(deployed, spec)
             {
                 changed.insert((node, image.to_owned()));
@@ -141,7 +142,7 @@ impl PutServices {
 
     /// Finds a node on which the service's image name resolves to another image than the one that the service runs.
     /// Returns the node, the running digest and the node's image.
-    pub fn moved(
+    pub fn find_changed_image(
         &self,
         state: &State,
         name: &ServiceName,
@@ -164,7 +165,7 @@ pub fn pinned<'a>(deployed: &'a Deployed, spec: &'a Service) -> Option<(&'a str,
     let Source::Image(image) = &spec.source else { return None };
     let is_same = matches!(&deployed.spec().source, Source::Image(before) if before == image);
     let digest = deployed.revisions.get(&deployed.template())?.digest.as_deref()?;
-    (is_same && can_move(image)).then_some((image, digest))
+    (is_same && is_mutable_tag(image)).then_some((image, digest))
 }
 
 /// The effect of the command on each service and on the cluster settings.
@@ -183,7 +184,8 @@ pub struct PutOutcome {
     /// existing service uses and that the new settings no longer allow. The service keeps running, but its next deploy
     /// is refused. Absent if nothing is revoked.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub taken_away: BTreeMap<ServiceName, BTreeSet<Allowance>>,
+    #[serde(rename = "taken_away")]
+    pub revoked_host_access: BTreeMap<ServiceName, BTreeSet<Allowance>>,
     /// Hosts of changed services that will not have a trusted certificate.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub untrusted: BTreeMap<String, Untrusted>,
@@ -242,7 +244,7 @@ impl PutOutcome {
     /// The outcome of a deploy of selected services. `unlisted` is cleared, because the request does not show whether
     /// the project's files list the other services.
     #[must_use]
-    pub fn of_picked(self) -> PutOutcome {
+    pub fn without_unlisted(self) -> PutOutcome {
         PutOutcome { unlisted: BTreeSet::new(), ..self }
     }
 

@@ -39,7 +39,7 @@ pub fn format(value: &Command) -> ClusterVersion {
     if let Command::RaiseVersion { parent: _, to } = value {
         return *to;
     }
-    if let Command::Found(config) = value {
+    if let Command::Bootstrap(config) = value {
         return config.version;
     }
     command(value).version
@@ -48,10 +48,10 @@ pub fn format(value: &Command) -> ClusterVersion {
 /// The version that the cluster must have before this command is proposed.
 pub fn command(value: &Command) -> Requirement {
     match value {
-        Command::Found(value) => bootstrap_config(value),
+        Command::Bootstrap(value) => bootstrap_config(value),
         Command::Admit(node) => new_node(node),
         Command::CreateJoinToken { id: _, token } => join_token(token),
-        Command::SetNodeDuty { node: _, duty } => node_availability(duty),
+        Command::SetNodeAvailability { node: _, availability } => node_availability(availability),
         Command::Rebalance { parent: _, targets: _ } => REBALANCE,
         Command::SetSettings(settings) => spec::settings(settings),
         Command::PutServices(put) => put_services(put),
@@ -99,7 +99,7 @@ pub fn command(value: &Command) -> Requirement {
 
 fn step(value: &Step) -> Requirement {
     match value {
-        Step::Begin { service: _, baseline } => self::baseline(baseline),
+        Step::StartRollout { service: _, baseline } => self::baseline(baseline),
         Step::StartMove { service: _, replica: _ } | Step::EndMove { service: _, replica: _, failure: _ } => REBALANCE,
         Step::AssignGpus { gpus: _ } => GPUS,
         Step::Autoscale { service: _, replicas: _, load: _ } => AUTOSCALE,
@@ -110,13 +110,13 @@ fn step(value: &Step) -> Requirement {
             Requirement::new(ClusterVersion::V2, "replacing an old replica during a rollout")
         }
         Step::StartVerification { service: _, verification: _ } | Step::PassVerification { service: _ } => VERIFICATION,
-        Step::Try { service: _, trial } => self::trial(trial),
-        Step::GiveUp { service: _, failure, receipt } => {
+        Step::StartTrial { service: _, trial } => self::trial(trial),
+        Step::AbortRollout { service: _, failure, receipt } => {
             self::failure(failure).max(Requirement::all(receipt.as_deref().map(self::receipt)))
         }
         Step::Settle { service: _, receipt } => self::receipt(receipt),
         Step::Complete { service: _, revision: _, after } => window(after),
-        Step::Ran { service: _, cron: _, due: _, ending } => run_outcome(ending),
+        Step::FinishRun { service: _, cron: _, due: _, end_reason } => run_outcome(end_reason),
         Step::AddAttempt { service: _, purpose, tries: _ } => self::purpose(purpose),
         Step::CancelAttempt { service: _, number: _, cancelled } => self::cancelled(cancelled),
         Step::EndAttempt { service: _, number: _, result } => attempt_result(result),
@@ -127,7 +127,7 @@ fn step(value: &Step) -> Requirement {
         | Step::Stop { replica: _, erase: _ }
         | Step::Forget { replica: _ }
         | Step::Pin { service: _, revision: _, digest: _ }
-        | Step::Promote { service: _, because: _ }
+        | Step::Promote { service: _, reason: _ }
         | Step::Recover { service: _ }
         | Step::Down { service: _ }
         | Step::Up { service: _ }
@@ -144,8 +144,8 @@ fn step(value: &Step) -> Requirement {
         | Step::AnnouncePreview { project: _ }
         | Step::EndPreview { project: _ }
         | Step::ForgetPreview { project: _ }
-        | Step::Bury { node: _ }
-        | Step::Revive { node: _ }
+        | Step::MarkNodeDead { node: _ }
+        | Step::MarkNodeAlive { node: _ }
         | Step::Remove { node: _ } => Requirement::NONE,
     }
 }
@@ -212,7 +212,7 @@ fn put_services(value: &PutServices) -> Requirement {
         replace: _,
         if_generation: _,
         settings,
-        recalls: _,
+        cancels_removal: _,
         images: _,
         built: _,
         resolved,
@@ -265,8 +265,8 @@ fn certificate_update(value: &certificate::CertificateUpdate) -> Requirement {
     match value {
         certificate::CertificateUpdate::Own(_)
         | certificate::CertificateUpdate::Account(_)
-        | certificate::CertificateUpdate::Begin { host: _ }
-        | certificate::CertificateUpdate::Show { host: _, challenge: _ }
+        | certificate::CertificateUpdate::StartOrder { host: _ }
+        | certificate::CertificateUpdate::PublishChallenge { host: _, challenge: _ }
         | certificate::CertificateUpdate::Issue { host: _, issued: _ }
         | certificate::CertificateUpdate::RenewAt { host: _, at: _ }
         | certificate::CertificateUpdate::Fail { host: _, failure: _ }
@@ -278,7 +278,7 @@ fn certificate_update(value: &certificate::CertificateUpdate) -> Requirement {
 fn webhook_update(value: &webhook::WebhookUpdate) -> Requirement {
     match value {
         webhook::WebhookUpdate::Add { id: _, webhook } if webhook.target.is_previews() => PULL_REQUESTS,
-        webhook::WebhookUpdate::TakePullRequest { id: _, event: _ }
+        webhook::WebhookUpdate::AcceptPullRequest { id: _, event: _ }
         | webhook::WebhookUpdate::FinishPullRequest { id: _, number: _, since: _, handled: _ } => PULL_REQUESTS,
         webhook::WebhookUpdate::Add { id: _, webhook } => {
             Requirement::all(webhook.credential.iter().map(|name| spec::secret_scope(&name.scope())))
@@ -288,42 +288,43 @@ fn webhook_update(value: &webhook::WebhookUpdate) -> Requirement {
         }
         webhook::WebhookUpdate::Edit { id: _, settings: _ } => WEBHOOK_EDIT,
         webhook::WebhookUpdate::Remove { id: _ }
-        | webhook::WebhookUpdate::Take { id: _, delivery: _, push: _ }
-        | webhook::WebhookUpdate::Ask { id: _ }
+        | webhook::WebhookUpdate::AcceptPush { id: _, delivery: _, push: _ }
+        | webhook::WebhookUpdate::RequestSync { id: _ }
         | webhook::WebhookUpdate::Finish { id: _, since: _, handled: _ } => Requirement::NONE,
     }
 }
 
 fn backup_update(value: &backup::BackupUpdate) -> Requirement {
     match value {
-        backup::BackupUpdate::Made(created) => snapshot(created),
+        backup::BackupUpdate::Created(created) => snapshot(created),
         backup::BackupUpdate::Restored { service: _, snapshots } => Requirement::all(snapshots.iter().map(snapshot)),
         backup::BackupUpdate::Key(_)
-        | backup::BackupUpdate::Begin { what: _, at: _ }
+        | backup::BackupUpdate::MarkHandled { operation: _, at: _ }
         | backup::BackupUpdate::Written { node: _, repository: _ }
         | backup::BackupUpdate::Stopping(_)
         | backup::BackupUpdate::Resume
-        | backup::BackupUpdate::Failed { volume: _, why: _ }
+        | backup::BackupUpdate::Failed { volume: _, reason: _ }
         | backup::BackupUpdate::Drilled { volume: _, drill: _ }
-        | backup::BackupUpdate::StateMade(_)
-        | backup::BackupUpdate::StateFailed { why: _ }
+        | backup::BackupUpdate::StateCreated(_)
+        | backup::BackupUpdate::StateFailed { reason: _ }
         | backup::BackupUpdate::StateDrilled(_) => Requirement::NONE,
     }
 }
 
 fn snapshot(value: &backup::Snapshot) -> Requirement {
-    let backup::Snapshot { id: _, volume: _, at: _, bytes: _, added: _, resized: _, copied: _, why: _, origin } = value;
+    let backup::Snapshot { id: _, volume: _, at: _, bytes: _, added: _, resized: _, copied: _, reason: _, origin } =
+        value;
     Requirement::when(origin.is_some(), ClusterVersion::V2, "the origin of a backup")
 }
 
 fn baseline(value: &Baseline) -> Requirement {
-    let Baseline { at: _, tally, before } = value;
-    Requirement::all([traffic_baseline(tally), window(before)])
+    let Baseline { at: _, proxy_counters, before } = value;
+    Requirement::all([traffic_baseline(proxy_counters), window(before)])
 }
 
 fn trial(value: &Trial) -> Requirement {
-    let Trial { since: _, tried, settled } = value;
-    Requirement::all([traffic_baseline(tried), traffic_baseline(settled)])
+    let Trial { since: _, canary_counters, settled } = value;
+    Requirement::all([traffic_baseline(canary_counters), traffic_baseline(settled)])
 }
 
 fn receipt(value: &Receipt) -> Requirement {
@@ -340,7 +341,7 @@ fn receipt(value: &Receipt) -> Requirement {
         failure,
         gap_ms: _,
         was_ready,
-        tally,
+        proxy_counters,
     } = value;
 
     Requirement::all([
@@ -350,7 +351,7 @@ fn receipt(value: &Receipt) -> Requirement {
         window(during),
         Requirement::all(after.iter().map(window)),
         Requirement::all(failure.iter().map(self::failure)),
-        traffic_baseline(tally),
+        traffic_baseline(proxy_counters),
     ])
 }
 
@@ -367,7 +368,7 @@ fn window(value: &Window) -> Requirement {
 }
 
 fn failure(value: &RolloutFailure) -> Requirement {
-    let RolloutFailure { cause: _, evidence: _, fix: _, asked: _ } = value;
+    let RolloutFailure { cause: _, evidence: _, fix: _, is_user_requested: _ } = value;
     Requirement::NONE
 }
 
@@ -381,9 +382,9 @@ fn proxy_count(value: &ProxyCount) -> Requirement {
 }
 
 fn counters(value: &Counters) -> Requirement {
-    let Counters { requests: _, statuses: _, cut: _, moved: _, latency: _, latency_total_us: _, unserved: _, faults } =
+    let Counters { requests: _, statuses: _, cut: _, moved: _, latency: _, latency_total_us: _, unserved: _, defects } =
         value;
-    Requirement::all(faults.keys().map(response_defect))
+    Requirement::all(defects.keys().map(response_defect))
 }
 
 fn response_defect(value: &ResponseDefect) -> Requirement {
@@ -422,7 +423,7 @@ fn purpose(value: &AttemptPurpose) -> Requirement {
 
 fn cancelled(value: &Cancelled) -> Requirement {
     match value {
-        Cancelled::TimedOut { after_secs: _ } | Cancelled::Because { reason: _ } => Requirement::NONE,
+        Cancelled::TimedOut { after_secs: _ } | Cancelled::Aborted { reason: _ } => Requirement::NONE,
     }
 }
 
@@ -430,7 +431,7 @@ fn attempt_result(value: &AttemptResult) -> Requirement {
     match value {
         AttemptResult::Cancelled(reason) => cancelled(reason),
         AttemptResult::Exited { code: _, out_of_memory: _, last_lines: _ }
-        | AttemptResult::NotBegun { reason: _ }
+        | AttemptResult::NotStarted { reason: _ }
         | AttemptResult::Unknown { reason: _ } => Requirement::NONE,
     }
 }

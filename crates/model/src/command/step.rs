@@ -78,7 +78,8 @@ pub enum Step {
         replica: ReplicaId,
     },
     /// Starts the rollout, with a baseline for comparison.
-    Begin {
+    #[serde(rename = "begin")]
+    StartRollout {
         service: ServiceName,
         baseline: Baseline,
     },
@@ -98,17 +99,20 @@ pub enum Step {
         service: ServiceName,
     },
     /// Starts measuring a canary.
-    Try {
+    #[serde(rename = "try")]
+    StartTrial {
         service: ServiceName,
         trial: Trial,
     },
     /// A canary passed its measurement.
     Promote {
         service: ServiceName,
-        because: String,
+        #[serde(rename = "because")]
+        reason: String,
     },
     /// The revision did not become ready or failed its trial. Rolls back to the settled revision, if any.
-    GiveUp {
+    #[serde(rename = "give_up")]
+    AbortRollout {
         service: ServiceName,
         failure: RolloutFailure,
         receipt: Option<Box<Receipt>>,
@@ -165,11 +169,13 @@ pub enum Step {
         next: Option<Timestamp>,
     },
     /// The run assigned to a replica has finished.
-    Ran {
+    #[serde(rename = "ran")]
+    FinishRun {
         service: ServiceName,
         cron: String,
         due: Timestamp,
-        ending: RunOutcome,
+        #[serde(rename = "ending")]
+        end_reason: RunOutcome,
     },
     /// Skips this due time and all others before `next`.
     Skip {
@@ -237,11 +243,13 @@ pub enum Step {
         project: Label,
     },
     /// The node has been unreachable for too long, so its replicas are placed elsewhere.
-    Bury {
+    #[serde(rename = "bury")]
+    MarkNodeDead {
         node: NodeId,
     },
     /// The node is reachable again.
-    Revive {
+    #[serde(rename = "revive")]
+    MarkNodeAlive {
         node: NodeId,
     },
     /// Records the public key that the node has reported.
@@ -267,7 +275,7 @@ impl Step {
             | Step::Stop { .. }
             | Step::StartMove { .. }
             | Step::Forget { .. } => true,
-            Step::Begin { .. }
+            Step::StartRollout { .. }
             | Step::AssignGpus { .. }
             | Step::Autoscale { .. }
             | Step::Cut { .. }
@@ -275,9 +283,9 @@ impl Step {
             | Step::Pin { .. }
             | Step::StartVerification { .. }
             | Step::PassVerification { .. }
-            | Step::Try { .. }
+            | Step::StartTrial { .. }
             | Step::Promote { .. }
-            | Step::GiveUp { .. }
+            | Step::AbortRollout { .. }
             | Step::Settle { .. }
             | Step::Complete { .. }
             | Step::Recover { .. }
@@ -294,15 +302,15 @@ impl Step {
             | Step::CancelAttempt { .. }
             | Step::EndAttempt { .. }
             | Step::Run { .. }
-            | Step::Ran { .. }
+            | Step::FinishRun { .. }
             | Step::Skip { .. }
             | Step::Route { .. }
             | Step::Delete { .. }
             | Step::AnnouncePreview { .. }
             | Step::EndPreview { .. }
             | Step::ForgetPreview { .. }
-            | Step::Bury { .. }
-            | Step::Revive { .. }
+            | Step::MarkNodeDead { .. }
+            | Step::MarkNodeAlive { .. }
             | Step::SetTunnelKey { .. }
             | Step::Remove { .. } => false,
         }

@@ -56,7 +56,8 @@ pub enum VolumeUpdate {
     /// Starts the services on the old copies, and marks the incomplete copies for deletion.
     AbortMove {
         id: u64,
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
     /// Drops the record of a move that has ended.
     ForgetMove {

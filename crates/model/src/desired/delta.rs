@@ -43,7 +43,8 @@ pub struct DesiredStateDelta {
     pub certificates: Option<Certificates>,
     /// All peers, if any has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub neighbours: Option<BTreeMap<NodeId, SocketAddr>>,
+    #[serde(rename = "neighbours")]
+    pub mesh_peers: Option<BTreeMap<NodeId, SocketAddr>>,
     /// Present if it has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_cidr: Option<Ipv4Net>,
@@ -99,7 +100,7 @@ impl DesiredStateDelta {
             routes,
             services,
             certificates,
-            neighbours,
+            mesh_peers,
             service_cidr,
             xdp,
             exposed,
@@ -120,7 +121,7 @@ impl DesiredStateDelta {
             secrets: MapDelta::between(&before.secrets, secrets),
             keys: MapDelta::between(&before.keys, keys),
             certificates: (before.tables.certificates != *certificates).then(|| certificates.clone()),
-            neighbours: (before.tables.neighbours != *neighbours).then(|| neighbours.clone()),
+            mesh_peers: (before.tables.mesh_peers != *mesh_peers).then(|| mesh_peers.clone()),
             // The range is never removed, because a leader that supports it always sends it.
             service_cidr: service_cidr.filter(|_| before.tables.service_cidr != *service_cidr),
             xdp: (before.tables.xdp != *xdp).then_some(*xdp),
@@ -152,7 +153,7 @@ impl DesiredStateDelta {
             secrets,
             keys,
             certificates,
-            neighbours,
+            mesh_peers,
             service_cidr,
             xdp,
             exposed,
@@ -187,8 +188,8 @@ impl DesiredStateDelta {
         if let Some(certificates) = certificates {
             desired.tables.certificates = certificates;
         }
-        if let Some(neighbours) = neighbours {
-            desired.tables.neighbours = neighbours;
+        if let Some(mesh_peers) = mesh_peers {
+            desired.tables.mesh_peers = mesh_peers;
         }
         if let Some(forwarding) = forwarding {
             desired.forwarding = forwarding;

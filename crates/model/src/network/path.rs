@@ -12,7 +12,7 @@ use std::borrow::Cow;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PathProblem {
     #[error("the path escapes the root with `..`")]
-    Climbs,
+    EscapesRoot,
     #[error("the path contains a backslash, which some servers treat as a slash; write `/` instead, or remove it")]
     Backslash,
     #[error("the path contains a NUL byte")]
@@ -147,7 +147,7 @@ fn remove_dot_segments(path: &[u8]) -> Result<Option<Vec<u8>>, PathProblem> {
             }
             1 => {}
             _ => {
-                let parent = resolved.iter().rposition(|byte| *byte == b'/').ok_or(PathProblem::Climbs)?;
+                let parent = resolved.iter().rposition(|byte| *byte == b'/').ok_or(PathProblem::EscapesRoot)?;
                 resolved.truncate(parent);
             }
         }
@@ -247,12 +247,12 @@ mod tests {
     fn an_ambiguous_path_is_refused() {
         use PathProblem::*;
         for (path, expected) in [
-            ("/..", Climbs),
-            ("/../a", Climbs),
-            ("/a/../../b", Climbs),
-            ("/%2e%2e/a", Climbs),
-            ("/..;/a", Climbs),
-            ("/./../a", Climbs),
+            ("/..", EscapesRoot),
+            ("/../a", EscapesRoot),
+            ("/a/../../b", EscapesRoot),
+            ("/%2e%2e/a", EscapesRoot),
+            ("/..;/a", EscapesRoot),
+            ("/./../a", EscapesRoot),
             ("/a\\..\\b", Backslash),
             ("/a%00b", Nul),
             ("/a\0b", Nul),

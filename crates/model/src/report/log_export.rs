@@ -149,7 +149,7 @@ pub enum ExportResult {
 }
 
 /// The delay after `failures` consecutive failures. `after` is the delay that the receiver requested.
-pub fn pause(failures: u32, after: Option<Duration>) -> Duration {
+pub fn retry_delay(failures: u32, after: Option<Duration>) -> Duration {
     let backoff = Duration::from_secs(1 << failures.saturating_sub(1).min(5)).min(RETRY_DELAY_MAX);
     after.map_or(backoff, |after| after.min(RETRY_AFTER_MAX))
 }
@@ -160,7 +160,7 @@ pub struct Counts {
     pub put: u64,
     pub acknowledged: u64,
     pub lost: u64,
-    pub held: u64,
+    pub queued: u64,
 }
 
 /// The position up to which a replica's lines are acknowledged or lost, and so must not be read again.
@@ -239,7 +239,7 @@ impl Outbox {
     }
 
     /// The loss that the collector is not known to have been notified of.
-    pub fn untold(&self) -> Option<Loss> {
+    pub fn unreported_loss(&self) -> Option<Loss> {
         self.pending_loss.map(|pending_loss| pending_loss.with(self.loss_in_flight)).or(self.loss_in_flight)
     }
 
@@ -271,7 +271,7 @@ impl Outbox {
         self.open.services.entry(replica).or_insert_with(|| service.clone());
         self.bytes += LINE_BYTES + text.len();
         self.counts.put += 1;
-        self.counts.held += 1;
+        self.counts.queued += 1;
 
         while self.bytes > self.bytes_max {
             // The batch in flight is not dropped, because it may have arrived.
@@ -323,7 +323,7 @@ impl Outbox {
     }
 
     /// Records the result of the request in flight, and schedules a retry if it failed.
-    pub fn handle_answer(&mut self, result: ExportResult, now: Timestamp) {
+    pub fn handle_result(&mut self, result: ExportResult, now: Timestamp) {
         self.is_sending = false;
         let after = match result {
             ExportResult::Accepted { rejected } => {
@@ -333,7 +333,7 @@ impl Outbox {
                 self.settle(&batch);
                 self.record_loss(&batch, rejected);
                 self.counts.acknowledged += batch.count() - rejected;
-                self.counts.held -= batch.count() - rejected;
+                self.counts.queued -= batch.count() - rejected;
                 self.failures = 0;
                 self.retry_at = None;
                 return;
@@ -348,7 +348,7 @@ impl Outbox {
         };
 
         self.failures = self.failures.saturating_add(1);
-        self.retry_at = Some(now + pause(self.failures, after));
+        self.retry_at = Some(now + retry_delay(self.failures, after));
     }
 
     /// Moves the open batch to the queue.
@@ -375,7 +375,7 @@ impl Outbox {
 
         if lines > 0 {
             self.counts.lost += lines;
-            self.counts.held -= lines;
+            self.counts.queued -= lines;
             self.pending_loss = Some(Loss { lines, is_count_incomplete: false, from, until }.with(self.pending_loss));
         }
     }
@@ -388,10 +388,12 @@ pub struct ExportStatus {
     pub to: String,
     pub acknowledged: u64,
     pub lost: u64,
-    pub held: u64,
+    #[serde(rename = "held")]
+    pub queued: u64,
     /// Why the last request failed; absent if it succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fault: Option<String>,
+    #[serde(rename = "fault")]
+    pub error_message: Option<String>,
 }
 
 #[cfg(test)]
@@ -462,30 +464,30 @@ mod tests {
                                 prop_assert!(delivered.insert(number), "line {number} came twice");
                             }
                         }
-                        outbox.handle_answer(result, now);
+                        outbox.handle_result(result, now);
                     }
                 }
 
-                let Counts { put, acknowledged, lost, held } = outbox.counts();
-                prop_assert_eq!(put, acknowledged + lost + held);
+                let Counts { put, acknowledged, lost, queued } = outbox.counts();
+                prop_assert_eq!(put, acknowledged + lost + queued);
                 let losses = [outbox.loss_in_flight, outbox.pending_loss].into_iter().flatten();
                 let unreported_lost = losses.map(|loss| loss.lines).sum::<u64>();
                 prop_assert_eq!(lost, reported_lost + unreported_lost, "each lost line is reported once");
                 prop_assert!(outbox.bytes() <= MAX + 2 * BATCH_BYTES);
-                let held: u64 = outbox.full.iter().map(|batch| batch.count()).sum::<u64>() + outbox.open.count();
-                prop_assert_eq!(outbox.counts().held, held);
+                let queued: u64 = outbox.full.iter().map(|batch| batch.count()).sum::<u64>() + outbox.open.count();
+                prop_assert_eq!(outbox.counts().queued, queued);
             }
 
             // A recovered collector receives the rest, and no loss remains to be reported.
             if sent.take().is_some() {
-                outbox.handle_answer(ExportResult::Accepted { rejected: 0 }, now);
+                outbox.handle_result(ExportResult::Accepted { rejected: 0 }, now);
             }
             while let Some(at) = outbox.poll_timeout() {
                 now = now.max(at);
                 prop_assert!(outbox.poll(now).is_some());
-                outbox.handle_answer(ExportResult::Accepted { rejected: 0 }, now);
+                outbox.handle_result(ExportResult::Accepted { rejected: 0 }, now);
             }
-            prop_assert_eq!((outbox.counts().held, outbox.bytes(), outbox.pending_loss), (0, 0, None));
+            prop_assert_eq!((outbox.counts().queued, outbox.bytes(), outbox.pending_loss), (0, 0, None));
             prop_assert_eq!(outbox.settled(), &positions, "and a restart reads none of them again");
         }
     }
@@ -507,9 +509,9 @@ mod tests {
         let loss = Loss { lines: 3, is_count_incomplete: false, from: Timestamp(1), until: Timestamp(2) };
         let mut outbox = Outbox::new(1 << 20, BTreeMap::new(), Some(loss));
         assert_eq!(outbox.poll(Timestamp(5)).unwrap().loss, Some(loss));
-        assert_eq!(outbox.untold(), Some(loss), "it may not arrive");
-        outbox.handle_answer(ExportResult::Accepted { rejected: 0 }, Timestamp(5));
-        assert_eq!((outbox.untold(), outbox.poll_timeout()), (None, None));
+        assert_eq!(outbox.unreported_loss(), Some(loss), "it may not arrive");
+        outbox.handle_result(ExportResult::Accepted { rejected: 0 }, Timestamp(5));
+        assert_eq!((outbox.unreported_loss(), outbox.poll_timeout()), (None, None));
     }
 
     #[test]
@@ -525,7 +527,7 @@ mod tests {
         let mut delays = Vec::new();
         for after in [None, None, None, None, None, None, None, Some(7), Some(9_999)] {
             assert!(outbox.poll(now).is_some());
-            outbox.handle_answer(ExportResult::Later { after: after.map(Duration::from_secs) }, now);
+            outbox.handle_result(ExportResult::Later { after: after.map(Duration::from_secs) }, now);
             let next = outbox.poll_timeout().unwrap();
             delays.push(next.since(now).as_secs());
             now = next;

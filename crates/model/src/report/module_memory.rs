@@ -42,7 +42,7 @@ pub fn compile_memory(available: Memory, module_bytes: u64) -> Memory {
 
 /// Identifies a service's share of a budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PartId(u64);
+pub struct ShareId(u64);
 
 /// The accounting of one memory budget.
 #[derive(Debug)]
@@ -51,8 +51,8 @@ pub struct ModuleMemory {
     used: u64,
     /// The memory that services use from the common pool, beyond their guaranteed shares.
     pool_used: u64,
-    shares: BTreeMap<PartId, Share>,
-    names: BTreeMap<ServiceName, PartId>,
+    shares: BTreeMap<ShareId, Share>,
+    names: BTreeMap<ServiceName, ShareId>,
     next: u64,
 }
 
@@ -91,11 +91,11 @@ impl ModuleMemory {
     }
 
     /// Registers a replica of this service, and returns the service's share.
-    pub fn join(&mut self, name: &ServiceName) -> PartId {
+    pub fn join(&mut self, name: &ServiceName) -> ShareId {
         let id = match self.names.get(name) {
             Some(id) => *id,
             None => {
-                let id = PartId(self.next);
+                let id = ShareId(self.next);
                 self.next += 1;
                 self.names.insert(name.clone(), id);
                 self.shares.insert(id, Share { name: name.clone(), replicas: 0, used: 0 });
@@ -108,14 +108,14 @@ impl ModuleMemory {
     }
 
     /// Unregisters a replica. Its memory is released as its instances exit.
-    pub fn leave(&mut self, id: PartId) {
+    pub fn leave(&mut self, id: ShareId) {
         let share = self.shares.get_mut(&id).expect("the replica is registered");
         share.replicas -= 1;
         self.remove_if_unused(id);
     }
 
     /// Reserves memory for an instance. Returns false if not enough is available.
-    pub fn take(&mut self, id: PartId, bytes: u64) -> bool {
+    pub fn take(&mut self, id: ShareId, bytes: u64) -> bool {
         let guaranteed_bytes = self.guaranteed_bytes();
         let share = self.shares.get_mut(&id).expect("the replica is registered");
 
@@ -134,7 +134,7 @@ impl ModuleMemory {
     }
 
     /// Releases reserved memory.
-    pub fn give_back(&mut self, id: PartId, bytes: u64) {
+    pub fn release(&mut self, id: ShareId, bytes: u64) {
         let guaranteed_bytes = self.guaranteed_bytes();
         let share = self.shares.get_mut(&id).expect("a share exists while it has reserved memory");
         assert!(bytes <= share.used, "more memory was released than was reserved");
@@ -147,12 +147,12 @@ impl ModuleMemory {
     }
 
     /// Whether this amount fits in the service's guaranteed share, so that reserving it bypasses no waiting request.
-    pub fn fits_own(&self, id: PartId, bytes: u64) -> bool {
+    pub fn fits_guaranteed_share(&self, id: ShareId, bytes: u64) -> bool {
         self.shares.get(&id).is_some_and(|share| share.used.saturating_add(bytes) <= self.guaranteed_bytes())
     }
 
     /// The maximum that one service can currently reserve, if the others reserve nothing.
-    pub fn most(&self) -> Memory {
+    pub fn service_max(&self) -> Memory {
         Memory(self.guaranteed_bytes() + (self.total - self.total / 2))
     }
 
@@ -169,7 +169,7 @@ impl ModuleMemory {
         self.total / 2 / (self.shares.len() as u64).max(1)
     }
 
-    fn remove_if_unused(&mut self, id: PartId) {
+    fn remove_if_unused(&mut self, id: ShareId) {
         if self.shares.get(&id).is_some_and(|share| share.replicas == 0 && share.used == 0) {
             let share = self.shares.remove(&id).expect("the share was found above");
             self.names.remove(&share.name);
@@ -201,13 +201,13 @@ mod tests {
         format!("shop/{service}").parse().unwrap()
     }
 
-    fn budget(mib: u64, services: &[&str]) -> (ModuleMemory, Vec<PartId>) {
+    fn budget(mib: u64, services: &[&str]) -> (ModuleMemory, Vec<ShareId>) {
         let mut memory = ModuleMemory::new(Memory(mib * MIB));
         let shares = services.iter().map(|service| memory.join(&name(service))).collect();
         (memory, shares)
     }
 
-    fn take_all(memory: &mut ModuleMemory, share: PartId) -> u64 {
+    fn take_all(memory: &mut ModuleMemory, share: ShareId) -> u64 {
         let mut taken = 0;
         while memory.take(share, MIB) {
             taken += MIB;
@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn a_single_service_may_use_the_whole_budget() {
         let (mut memory, shares) = budget(100, &["hog"]);
-        assert_eq!(memory.most(), Memory(100 * MIB));
+        assert_eq!(memory.service_max(), Memory(100 * MIB));
         assert_eq!(take_all(&mut memory, shares[0]), 100);
     }
 
@@ -226,12 +226,12 @@ mod tests {
     fn a_greedy_service_leaves_the_others_their_guaranteed_shares() {
         let (mut memory, shares) = budget(120, &["hog", "web", "api"]);
         assert_eq!(take_all(&mut memory, shares[0]), 20 + 60);
-        assert!(!memory.fits_own(shares[0], MIB) && memory.fits_own(shares[1], 20 * MIB));
+        assert!(!memory.fits_guaranteed_share(shares[0], MIB) && memory.fits_guaranteed_share(shares[1], 20 * MIB));
         assert_eq!(take_all(&mut memory, shares[1]), 20);
         assert_eq!(take_all(&mut memory, shares[2]), 20);
         assert_eq!(memory.used(), Memory(120 * MIB));
         // Released memory is available to any service.
-        memory.give_back(shares[0], 10 * MIB);
+        memory.release(shares[0], 10 * MIB);
         assert_eq!(take_all(&mut memory, shares[1]), 10);
     }
 
@@ -250,9 +250,9 @@ mod tests {
         memory.leave(shares[0]);
         memory.leave(shares[0]);
         let other = memory.join(&name("api"));
-        assert_eq!(memory.most(), Memory(75 * MIB), "a draining service keeps its share");
-        memory.give_back(shares[0], 10 * MIB);
-        assert_eq!((memory.most(), memory.used()), (Memory(100 * MIB), Memory(0)));
+        assert_eq!(memory.service_max(), Memory(75 * MIB), "a draining service keeps its share");
+        memory.release(shares[0], 10 * MIB);
+        assert_eq!((memory.service_max(), memory.used()), (Memory(100 * MIB), Memory(0)));
         assert_eq!(take_all(&mut memory, other), 100);
     }
 
@@ -286,8 +286,8 @@ mod tests {
         #[test]
         fn usage_never_exceeds_the_budget_and_returns_to_zero(total in 1..1000u64, steps in prop::collection::vec(step(), 0..200)) {
             let mut memory = ModuleMemory::new(Memory(total));
-            let mut replicas: Vec<(u8, PartId)> = Vec::new();
-            let mut taken: Vec<(u8, PartId, u64)> = Vec::new();
+            let mut replicas: Vec<(u8, ShareId)> = Vec::new();
+            let mut taken: Vec<(u8, ShareId, u64)> = Vec::new();
             for step in steps {
                 match step {
                     Step::Join(service) => replicas.push((service, memory.join(&name(&format!("s{service}"))))),
@@ -300,7 +300,7 @@ mod tests {
                     },
                     Step::Release(service) => if let Some(index) = taken.iter().position(|(owner, ..)| *owner == service) {
                         let (_, share, bytes) = taken.swap_remove(index);
-                        memory.give_back(share, bytes);
+                        memory.release(share, bytes);
                     },
                 }
 
@@ -309,7 +309,7 @@ mod tests {
                 prop_assert!(sum <= total);
             }
             for (_, share, bytes) in taken {
-                memory.give_back(share, bytes);
+                memory.release(share, bytes);
             }
             for (_, share) in replicas {
                 memory.leave(share);

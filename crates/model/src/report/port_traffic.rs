@@ -57,7 +57,7 @@ impl DropReason {
     }
 
     /// The machine-readable name, as in metric labels.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             DropReason::Malformed => "malformed",
             DropReason::NotAllowed => "not_allowed",

@@ -56,12 +56,12 @@ impl Observed {
     /// The report as it would be on a clock that is `millis` behind. Only `at` and the proxy's start time, which
     /// identifies the proxy, are unchanged, because they are never compared with other times.
     #[must_use]
-    pub fn turned_back(mut self, millis: i64) -> Observed {
+    pub fn shifted_back(mut self, millis: i64) -> Observed {
         for report in self.replicas.values_mut() {
             let report = Arc::make_mut(report);
             shift_back(&mut report.since, millis);
             report.last_exit.iter_mut().for_each(|exit| shift_back(&mut exit.at, millis));
-            if let Some(error) = &mut report.trouble {
+            if let Some(error) = &mut report.current_error {
                 shift_back(&mut error.at, millis);
                 error.retry_at.iter_mut().for_each(|retry_at| shift_back(retry_at, millis));
             }
@@ -74,20 +74,23 @@ impl Observed {
         }
 
         shift_back(&mut self.traffic.at, millis);
-        self.traffic.faults.values_mut().for_each(|defects| shift_back(&mut defects.last, millis));
+        self.traffic.defects.values_mut().for_each(|defects| shift_back(&mut defects.last, millis));
         self
     }
 
     /// Whether this report may lead to another decision than the previous one. Continuous measurements are ignored.
-    pub fn is_news(&self, before: &Observed) -> bool {
+    pub fn differs_for_planning(&self, before: &Observed) -> bool {
         let Observed { at: _, symptoms: _, replicas, acknowledged, traffic, facts, volumes } = self;
         *acknowledged != before.acknowledged
             || (traffic.started, traffic.gaps) != (before.traffic.started, before.traffic.gaps)
-            || facts.is_news(&before.facts)
+            || facts.differs_for_planning(&before.facts)
             || *volumes != before.volumes
             || replicas.len() != before.replicas.len()
             || !replicas.iter().all(|(id, report)| {
-                before.replicas.get(id).is_some_and(|before| Arc::ptr_eq(report, before) || !report.is_news(before))
+                before
+                    .replicas
+                    .get(id)
+                    .is_some_and(|before| Arc::ptr_eq(report, before) || !report.differs_for_planning(before))
             })
     }
 }
@@ -109,7 +112,7 @@ pub fn share<K: Ord, V: PartialEq>(current: &mut BTreeMap<K, Arc<V>>, before: &B
 }
 
 impl HostFacts {
-    fn is_news(&self, before: &HostFacts) -> bool {
+    fn differs_for_planning(&self, before: &HostFacts) -> bool {
         // Paths and routes do not affect a plan, because each node chooses its paths alone.
         let network = NetworkReport { key: self.network.key, ..before.network.clone() };
         let with_previous_measurements = HostFacts {
@@ -128,7 +131,7 @@ impl HostFacts {
 
 impl ReplicaReport {
     /// A report in which all other fields are empty. Tests of several crates start from it.
-    pub fn bare(service: ServiceName, revision: Revision, phase: Phase, since: Timestamp) -> ReplicaReport {
+    pub fn minimal(service: ServiceName, revision: Revision, phase: Phase, since: Timestamp) -> ReplicaReport {
         ReplicaReport {
             service,
             revision,
@@ -139,25 +142,28 @@ impl ReplicaReport {
             restarts: 0,
             failures: 0,
             last_exit: None,
-            trouble: None,
+            current_error: None,
             usage: ReplicaUsage::default(),
             pulled: None,
             pulling: None,
-            unasked: None,
+            registry_error: None,
             ready_after_ms: None,
-            on_trial: false,
+            is_probe_unconfirmed: false,
             runs: BTreeMap::new(),
         }
     }
 
     /// The number of consecutive probes that have timed out while the replica stayed ready.
     pub fn slow_probes(&self) -> u32 {
-        if self.phase != Phase::Ready || self.on_trial {
+        if self.phase != Phase::Ready || self.is_probe_unconfirmed {
             return 0;
         }
 
-        match &self.trouble {
-            Some(ReplicaError { cause: Cause::ProbeFailing { saw: ProbeFailure::TimedOut, tries, .. }, .. }) => *tries,
+        match &self.current_error {
+            Some(ReplicaError {
+                cause: Cause::ProbeFailing { probe_failure: ProbeFailure::TimedOut, tries, .. },
+                ..
+            }) => *tries,
             _ => 0,
         }
     }
@@ -167,7 +173,7 @@ impl ReplicaReport {
         self.address.filter(|address| address.port() != 0)
     }
 
-    fn is_news(&self, before: &ReplicaReport) -> bool {
+    fn differs_for_planning(&self, before: &ReplicaReport) -> bool {
         let ReplicaReport {
             service,
             revision,
@@ -178,23 +184,23 @@ impl ReplicaReport {
             restarts,
             failures,
             last_exit,
-            trouble,
+            current_error,
             pulled,
             ready_after_ms,
-            on_trial,
+            is_probe_unconfirmed,
             runs,
             // Usage, pull progress and the registry's response are for display only.
             usage: _,
             pulling: _,
-            unasked: _,
+            registry_error: _,
         } = self;
 
         (service, revision, phase, since, address, digest)
             != (&before.service, &before.revision, &before.phase, &before.since, &before.address, &before.digest)
-            || (restarts, failures, last_exit, trouble)
-                != (&before.restarts, &before.failures, &before.last_exit, &before.trouble)
-            || (pulled, ready_after_ms, on_trial, runs)
-                != (&before.pulled, &before.ready_after_ms, &before.on_trial, &before.runs)
+            || (restarts, failures, last_exit, current_error)
+                != (&before.restarts, &before.failures, &before.last_exit, &before.current_error)
+            || (pulled, ready_after_ms, is_probe_unconfirmed, runs)
+                != (&before.pulled, &before.ready_after_ms, &before.is_probe_unconfirmed, &before.runs)
     }
 }
 
@@ -236,10 +242,12 @@ pub struct HostFacts {
     /// Why the node cannot store its desired state, and therefore starts no new replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "String"))]
-    pub fault: Option<String>,
+    #[serde(rename = "fault")]
+    pub error_message: Option<String>,
     /// Logs and caches that the node cannot write, with the reasons. Running replicas are not affected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unwritten: Vec<String>,
+    #[serde(rename = "unwritten")]
+    pub write_errors: Vec<String>,
     /// The memory that the node's modules share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub module_memory: Option<ModuleMemoryUse>,
@@ -253,7 +261,8 @@ pub struct HostFacts {
     /// container can resolve only the names of services on the same node, until it is replaced. Absent if there are
     /// none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub nearsighted: BTreeSet<ReplicaId>,
+    #[serde(rename = "nearsighted")]
+    pub local_dns_replicas: BTreeSet<ReplicaId>,
     /// Exposed ports that the node could not open, with the reasons.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub closed_ports: BTreeMap<ExposedPort, String>,
@@ -308,7 +317,8 @@ pub struct ReplicaReport {
     pub failures: u32,
     pub last_exit: Option<Exit>,
     /// The current error, if any.
-    pub trouble: Option<ReplicaError>,
+    #[serde(rename = "trouble")]
+    pub current_error: Option<ReplicaError>,
     pub usage: ReplicaUsage,
     /// The size and duration of the finished pull, for display: `12.4 MB in 1.1 s`.
     pub pulled: Option<Pulled>,
@@ -317,13 +327,15 @@ pub struct ReplicaReport {
     pub pulling: Option<Pulling>,
     /// Why the requested pull could not query the registry, so that the node's cached image was used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unasked: Option<String>,
+    #[serde(rename = "unasked")]
+    pub registry_error: Option<String>,
     /// The time that the replica took to become ready after its latest start.
     pub ready_after_ms: Option<u64>,
     /// A probe was changed while the replica ran, and has not passed yet. Until it passes, its failures do not affect a
     /// replica that was ready according to the old probe.
     #[serde(default)]
-    pub on_trial: bool,
+    #[serde(rename = "on_trial")]
+    pub is_probe_unconfirmed: bool,
     /// The scheduled runs assigned to the replica, by cron expression.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub runs: BTreeMap<String, RunReport>,
@@ -341,7 +353,8 @@ pub struct RunReport {
 pub enum RunState {
     /// The replica is not ready yet.
     Waiting,
-    Going,
+    #[serde(rename = "going")]
+    Running,
     Done,
     Failed {
         reason: String,
@@ -349,7 +362,8 @@ pub enum RunState {
     /// The replica did not become ready in time, so the run will not start.
     TooLate,
     /// The replica was ready, but could not start the run in time.
-    NotBegun {
+    #[serde(rename = "not_begun")]
+    NotStarted {
         reason: String,
     },
     /// The agent has restarted since it received the run. The run may have started, so it is not started again.
@@ -397,7 +411,8 @@ pub struct Exit {
     /// The last lines of output, oldest first.
     pub last_lines: Vec<String>,
     #[serde(default)]
-    pub ending: ExitReason,
+    #[serde(rename = "ending")]
+    pub end_reason: ExitReason,
 }
 
 /// The initiator of an exit.
@@ -410,7 +425,8 @@ pub enum ExitReason {
     /// Orca restarted it, because its liveness probe had failed or its start had timed out.
     NotAlive {
         check: String,
-        saw: ProbeFailure,
+        #[serde(rename = "saw")]
+        probe_failure: ProbeFailure,
         /// The time within which it did not become ready, if that was the reason.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         start_timeout_secs: Option<u64>,
@@ -547,7 +563,8 @@ pub enum Cause {
         reason: String,
         /// The cause is a temporary shortage on the node, so the same module may run later.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        passing: bool,
+        #[serde(rename = "passing")]
+        is_transient: bool,
     },
     ModuleMissing {
         digest: String,
@@ -568,7 +585,8 @@ pub enum Cause {
         #[serde(default)]
         purpose: ProbeKind,
         check: String,
-        saw: ProbeFailure,
+        #[serde(rename = "saw")]
+        probe_failure: ProbeFailure,
         tries: u32,
         for_ms: u64,
         listening: Option<Vec<SocketAddr>>,
@@ -576,7 +594,8 @@ pub enum Cause {
     /// The liveness probe failed often enough to restart it.
     NotAlive {
         check: String,
-        saw: ProbeFailure,
+        #[serde(rename = "saw")]
+        probe_failure: ProbeFailure,
     },
 }
 
@@ -617,12 +636,12 @@ impl Cause {
             | Cause::SecretMissing { .. }
             | Cause::TooLong(_)
             | Cause::Refused { .. }
-            | Cause::ModuleInvalid { passing: false, .. }
+            | Cause::ModuleInvalid { is_transient: false, .. }
             | Cause::Lost
             | Cause::PortTaken { .. } => true,
             // A registry's rate limit lasts for hours.
             Cause::PullFailed { reason, .. } => crate::spec::image::is_rate_limit(reason),
-            Cause::ModuleInvalid { passing: true, .. }
+            Cause::ModuleInvalid { is_transient: true, .. }
             | Cause::NoEngine { .. }
             | Cause::VolumeBusy { .. }
             | Cause::VolumeMissing { .. }
@@ -683,10 +702,10 @@ mod tests {
         let mut after = Observed::default();
 
         after.facts.network.peers.insert(NodeId(2), PeerPath { kind: PeerPathKind::Mesh, reason: None });
-        assert!(!after.is_news(&before));
+        assert!(!after.differs_for_planning(&before));
 
         after.facts.network.key = Some(WireguardKey([1; 32]));
-        assert!(after.is_news(&before));
+        assert!(after.differs_for_planning(&before));
     }
 
     fn progress(bytes: u64, total: Option<u64>) -> String {

@@ -33,7 +33,8 @@ pub struct Traffic {
     pub in_flight: BTreeMap<ReplicaId, InFlight>,
     /// The responses of each replica that could not be forwarded, or only in part.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub faults: BTreeMap<ReplicaId, ResponseDefects>,
+    #[serde(rename = "faults")]
+    pub defects: BTreeMap<ReplicaId, ResponseDefects>,
     /// Requests that were refused before their service was known, or by a rule in the service's file. The key is the
     /// reason on the error page.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -111,7 +112,8 @@ pub struct Counters {
     pub unserved: u64,
     /// Responses that were not forwarded, or only in part, by defect.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub faults: BTreeMap<ResponseDefect, u64>,
+    #[serde(rename = "faults")]
+    pub defects: BTreeMap<ResponseDefect, u64>,
 }
 
 pub(crate) fn is_zero<T: Default + PartialEq>(count: &T) -> bool {
@@ -148,7 +150,8 @@ impl InFlight {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HandoverCounters {
     /// The proxy may still route a new request to any replica in its last tables.
-    pub is_choosing: bool,
+    #[serde(rename = "is_choosing")]
+    pub is_routing: bool,
     /// The proxy has drained, so its counters no longer change.
     pub is_final: bool,
     pub traffic: Traffic,
@@ -279,7 +282,7 @@ impl Counters {
         self.latency.add(&other.latency);
         self.latency_total_us = self.latency_total_us.saturating_add(other.latency_total_us);
         self.unserved = self.unserved.saturating_add(other.unserved);
-        add_counts(&mut self.faults, &other.faults);
+        add_counts(&mut self.defects, &other.defects);
     }
 
     /// The increase since an earlier snapshot of the same counters. If counts were lost in between, the result is a
@@ -298,9 +301,9 @@ impl Counters {
             latency: self.latency.minus(&earlier.latency),
             latency_total_us: self.latency_total_us.saturating_sub(earlier.latency_total_us),
             unserved: self.unserved.saturating_sub(earlier.unserved),
-            faults: (self.faults.iter())
+            defects: (self.defects.iter())
                 .map(|(defect, count)| {
-                    (*defect, count.saturating_sub(earlier.faults.get(defect).copied().unwrap_or(0)))
+                    (*defect, count.saturating_sub(earlier.defects.get(defect).copied().unwrap_or(0)))
                 })
                 .filter(|(_, count)| *count > 0)
                 .collect(),
@@ -321,11 +324,11 @@ fn add_counts<K: Ord + Clone>(totals: &mut BTreeMap<K, u64>, counts: &BTreeMap<K
 
 impl ResponseDefects {
     /// The counts are reset after this long without an invalid response.
-    pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(10 * 60);
+    pub const RESET_AFTER: Duration = Duration::from_secs(10 * 60);
 
     /// Counts one invalid response.
     pub fn note(&mut self, defect: ResponseDefect, now: Timestamp) {
-        if now.since(self.last) >= ResponseDefects::FORGOTTEN_AFTER {
+        if now.since(self.last) >= ResponseDefects::RESET_AFTER {
             self.counts.clear();
         }
         *self.counts.entry(defect).or_default() += 1;
@@ -362,8 +365,8 @@ impl Traffic {
         for (replica, inherited) in &predecessor.in_flight {
             self.in_flight.entry(*replica).or_default().add(*inherited);
         }
-        for (replica, inherited) in &predecessor.faults {
-            self.faults.entry(*replica).or_default().add(inherited);
+        for (replica, inherited) in &predecessor.defects {
+            self.defects.entry(*replica).or_default().add(inherited);
         }
         add_counts(&mut self.refused, &predecessor.refused);
     }
@@ -383,14 +386,14 @@ impl Traffic {
 impl HandoverCounters {
     /// Adds the counters that this proxy inherited from its own predecessor.
     pub fn inherit(&mut self, predecessor: &HandoverCounters) {
-        self.is_choosing |= predecessor.is_choosing;
+        self.is_routing |= predecessor.is_routing;
         self.is_final &= predecessor.is_final;
         self.traffic.inherit(&predecessor.traffic);
     }
 
     /// Records that the proxy has exited. It has nothing in flight, and any counts that it did not report are lost.
     pub fn end(&mut self) {
-        self.is_choosing = false;
+        self.is_routing = false;
         self.traffic.in_flight.clear();
         if !std::mem::replace(&mut self.is_final, true) {
             self.traffic.gaps = self.traffic.gaps.saturating_add(1);
@@ -450,7 +453,7 @@ mod tests {
             latency: saturated,
             latency_total_us: 1,
             unserved: 0,
-            faults: BTreeMap::from([(ResponseDefect::Late, u64::MAX)]),
+            defects: BTreeMap::from([(ResponseDefect::Late, u64::MAX)]),
         };
         counters.add(&counters.clone());
         assert_eq!((counters.requests, counters.cut, counters.latency.total()), (u64::MAX, 2, u64::MAX));
@@ -498,14 +501,14 @@ mod tests {
     #[test]
     fn a_successor_inherits_the_counters_of_its_predecessors() {
         let first = HandoverCounters {
-            is_choosing: true,
+            is_routing: true,
             is_final: false,
             traffic: traffic(1, &[(1, 10)], &[(1, 0, 2), (2, 3, 0)]),
         };
         let mut second =
-            HandoverCounters { is_choosing: false, is_final: true, traffic: traffic(2, &[(2, 5)], &[(1, 1, 0)]) };
+            HandoverCounters { is_routing: false, is_final: true, traffic: traffic(2, &[(2, 5)], &[(1, 1, 0)]) };
         second.inherit(&first);
-        assert!(second.is_choosing && !second.is_final);
+        assert!(second.is_routing && !second.is_final);
 
         let mut third = traffic(3, &[(2, 7)], &[(2, 4, 1)]);
         third.inherit(&second.traffic);
@@ -525,12 +528,12 @@ mod tests {
         let busy = BTreeMap::from([(ReplicaId(1), InFlight { requests: 1, ..InFlight::default() })]);
         for (is_final, gaps) in [(true, 0), (false, 1)] {
             let traffic = Traffic { in_flight: busy.clone(), ..Traffic::default() };
-            let mut predecessor = HandoverCounters { is_choosing: true, is_final, traffic };
+            let mut predecessor = HandoverCounters { is_routing: true, is_final, traffic };
             // The second call has no effect.
             for _ in 0..2 {
                 predecessor.end();
                 let traffic = Traffic { gaps, ..Traffic::default() };
-                assert_eq!(predecessor, HandoverCounters { is_choosing: false, is_final: true, traffic });
+                assert_eq!(predecessor, HandoverCounters { is_routing: false, is_final: true, traffic });
             }
         }
     }

@@ -20,7 +20,8 @@ pub enum Waiting {
     ForReady {
         replica: ReplicaId,
         since: Timestamp,
-        trouble: Option<ReplicaError>,
+        #[serde(rename = "trouble")]
+        current_error: Option<ReplicaError>,
     },
     /// The new replicas are ready, and must stay healthy until this time.
     ForMinHealthy {
@@ -28,13 +29,15 @@ pub enum Waiting {
         until: Timestamp,
     },
     /// No node has capacity. Each node's reason is included.
-    ForRoom {
+    #[serde(rename = "for_room")]
+    ForCapacity {
         refused: BTreeMap<NodeId, NodeRejection>,
     },
     /// A replica's node is unreachable, and its resources are not reassigned.
     ForNode {
         node: NodeId,
-        last_heard: Option<Timestamp>,
+        #[serde(rename = "last_heard")]
+        last_contact_at: Option<Timestamp>,
     },
     /// A volume is missing, lost or being deleted.
     ForVolume {
@@ -64,7 +67,8 @@ pub enum Waiting {
     /// The proxies are applying new tables.
     ForProxies,
     /// The service is being removed, and serves this route until `service` is ready to take over.
-    ForTaker {
+    #[serde(rename = "for_taker")]
+    ForRouteHandover {
         route: RouteKey,
         service: ServiceName,
     },
@@ -97,22 +101,26 @@ pub enum NodeRejection {
     },
     Label {
         key: String,
-        wanted: String,
+        #[serde(rename = "wanted")]
+        required: String,
         has: Option<String>,
     },
     Memory {
-        wanted: Memory,
+        #[serde(rename = "wanted")]
+        required: Memory,
         free: Memory,
         total: Memory,
     },
     Cpu {
-        wanted: Cpu,
+        #[serde(rename = "wanted")]
+        required: Cpu,
         free: Cpu,
         total: Cpu,
     },
     Gpu(GpuShortage),
     /// The node is unreachable.
-    NotHeard,
+    #[serde(rename = "not_heard")]
+    Unreachable,
     /// The node is drained or leaving.
     Drained,
     /// The image was built on other nodes, and no registry has it.
@@ -122,7 +130,8 @@ pub enum NodeRejection {
     },
     /// The image has no registry, and was built for another CPU architecture.
     Architecture {
-        wanted: String,
+        #[serde(rename = "wanted")]
+        required: String,
         has: String,
     },
     /// The node's container engine does not respond.
@@ -135,7 +144,7 @@ impl NodeRejection {
     /// The fix to apply on that node, if the node is the cause.
     pub fn next_step(&self, node: &str) -> Option<String> {
         match self {
-            NodeRejection::NotHeard => Some(format!("check that Orca is running on {node}")),
+            NodeRejection::Unreachable => Some(format!("check that Orca is running on {node}")),
             NodeRejection::Drained => Some(format!("orca undrain {node}")),
             NodeRejection::NoEngine { .. } => Some(format!("install or start Docker on {node}")),
             NodeRejection::Pinned { .. }
@@ -155,17 +164,23 @@ impl std::fmt::Display for NodeRejection {
         match self {
             NodeRejection::Pinned { to } => write!(f, "the service is pinned to node `{to}`"),
             NodeRejection::VolumeElsewhere { on } => write!(f, "the service's volumes are on node `{on}`"),
-            NodeRejection::Label { key, wanted, has: Some(has) } => write!(f, "label {key} is `{has}`, not `{wanted}`"),
-            NodeRejection::Label { key, wanted, has: None } => write!(f, "it lacks the label {key} = `{wanted}`"),
-            NodeRejection::Memory { wanted, free, total } => {
-                write!(f, "memory: {wanted} needed, {free} of {total} unreserved")
+            NodeRejection::Label { key, required: desired_replicas, has: Some(has) } => {
+                write!(f, "label {key} is `{has}`, not `{desired_replicas}`")
             }
-            NodeRejection::Cpu { wanted, free, total } => {
-                write!(f, "cpu: {wanted} needed, {free} of {total} unreserved")
+            NodeRejection::Label { key, required: desired_replicas, has: None } => {
+                write!(f, "it lacks the label {key} = `{desired_replicas}`")
             }
-            NodeRejection::Architecture { wanted, has } => write!(f, "it is {has}, and the image is for {wanted}"),
+            NodeRejection::Memory { required: desired_replicas, free, total } => {
+                write!(f, "memory: {desired_replicas} needed, {free} of {total} unreserved")
+            }
+            NodeRejection::Cpu { required: desired_replicas, free, total } => {
+                write!(f, "cpu: {desired_replicas} needed, {free} of {total} unreserved")
+            }
+            NodeRejection::Architecture { required: desired_replicas, has } => {
+                write!(f, "it is {has}, and the image is for {desired_replicas}")
+            }
             NodeRejection::Gpu(shortage) => write!(f, "{shortage}"),
-            NodeRejection::NotHeard => f.write_str("it is unreachable"),
+            NodeRejection::Unreachable => f.write_str("it is unreachable"),
             NodeRejection::Drained => f.write_str("it is drained"),
             NodeRejection::ImageElsewhere { image, on } => {
                 write!(

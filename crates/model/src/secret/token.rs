@@ -79,7 +79,7 @@ pub enum Role {
 pub const TOKEN_NAME_LENGTH_MAX: usize = 63;
 
 /// The name under which a token's holder appears in events and logs. Tokens from older releases may have arbitrary
-/// names; [`shown_name`] formats those.
+/// names; [`display_token_name`] formats those.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenName(Box<str>);
 
@@ -173,7 +173,7 @@ fn normalize_character(c: char) -> Option<char> {
 
 /// Formats a token's name for display. A name from an older release that has unusual characters or resembles a reserved
 /// name is escaped, quoted and followed by the token's ID.
-pub fn shown_name(name: &str, id: &str) -> String {
+pub fn display_token_name(name: &str, id: &str) -> String {
     let is_printable =
         name.chars().all(|c| c.is_ascii_graphic() || c == ' ') && name.trim() == name && !name.is_empty();
     // The first token of each cluster is named `admin`.
@@ -186,7 +186,7 @@ pub fn shown_name(name: &str, id: &str) -> String {
 impl fmt::Display for Actor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Actor::Token { id, name } => f.write_str(&shown_name(name, id)),
+            Actor::Token { id, name } => f.write_str(&display_token_name(name, id)),
             Actor::Push { webhook, commit, author } => {
                 let short = commit.get(..7).unwrap_or(commit);
                 write!(f, "{author}, commit {short} (webhook {webhook})")
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn a_misleading_legacy_token_name_is_displayed_with_quotes_and_its_id() {
         for name in ["ci", "CI", "Anna Berg", "anna@shop.example", "admin"] {
-            assert_eq!(shown_name(name, "abcd1234"), name);
+            assert_eq!(display_token_name(name, "abcd1234"), name);
         }
 
         for (name, shown) in [
@@ -260,7 +260,7 @@ mod tests {
             ("a\nb", "\"a\\nb\" (token abcd1234)"),
             ("", "\"\" (token abcd1234)"),
         ] {
-            assert_eq!(shown_name(name, "abcd1234"), shown);
+            assert_eq!(display_token_name(name, "abcd1234"), shown);
         }
     }
 }

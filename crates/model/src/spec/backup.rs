@@ -28,7 +28,7 @@ pub struct BackupSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill: Option<String>,
     /// If empty, nothing is ever deleted.
-    #[serde(default, skip_serializing_if = "RetentionPolicy::is_all")]
+    #[serde(default, skip_serializing_if = "RetentionPolicy::keeps_everything")]
     pub keep: RetentionPolicy,
     /// Patterns as in `.gitignore`, relative to each volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -78,7 +78,7 @@ pub struct RetentionPolicy {
 
 /// `[service.backup]`: the commands and limits for backing up the volumes of one service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Preparation {
+pub struct ServiceBackup {
     /// Runs in a replica before its volumes are read, such as a database's dump into the volume. May be empty.
     pub before: Vec<String>,
     /// Overrides [`BackupSettings::pause`].
@@ -93,7 +93,7 @@ pub struct Preparation {
     pub check_timeout: Option<Duration>,
 }
 
-impl Preparation {
+impl ServiceBackup {
     pub const CHECK_TIMEOUT: Duration = Duration::from_secs(5 * 60);
     /// The check is bounded, because other backups wait until a drill has finished.
     pub const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(6 * 60 * 60);
@@ -127,7 +127,7 @@ impl Service {
 
 impl RetentionPolicy {
     /// Whether nothing is to be deleted.
-    pub fn is_all(&self) -> bool {
+    pub fn keeps_everything(&self) -> bool {
         *self == RetentionPolicy::default()
     }
 }

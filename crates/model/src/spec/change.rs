@@ -56,7 +56,7 @@ pub struct Change {
 }
 
 impl Change {
-    pub fn is_nothing(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.differences.is_empty()
     }
 
@@ -160,7 +160,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
         [] => "image default".to_owned(),
         words => words.join(" "),
     });
-    let [old_port, new_port] = [old, new].map(|service| service.listens_on().map(|(port, _)| port));
+    let [old_port, new_port] = [old, new].map(|service| service.main_port().map(|(port, _)| port));
     change.compare(Effect::Replace, "port", &old_port, &new_port, or_none);
     if autoscale.is_none() && old.autoscale.is_none() {
         change.compare(Effect::Rescale, "replicas", &old.replicas, replicas, u32::to_string);
@@ -468,7 +468,7 @@ fn check_text(check: &Check) -> String {
         Check::Tcp => "tcp".to_owned(),
         Check::Exec(command) => format!("exec {}", command.join(" ")),
         Check::Grpc => "grpc".to_owned(),
-        Check::OfImage => "image HEALTHCHECK".to_owned(),
+        Check::ImageHealthcheck => "image HEALTHCHECK".to_owned(),
     }
 }
 

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 pub use self::container::{FILE_CONTENT_BYTES_MAX, FILES_MAX};
 pub use self::deploy::{NodeLabelError, node_label};
 pub use self::process::is_env_name;
-pub use self::project::{project, together};
+pub use self::project::{project, service_relations};
 pub use self::settings::{LOG_LEVELS, settings};
 pub use super::paths::{FILE_PATH_LENGTH_MAX, FilePathError, file_path, is_within, request_path};
 use super::size::{self, TooLong};
@@ -112,7 +112,7 @@ pub struct ValidationError {
     /// Whether the error points at the key `at` rather than its value.
     pub is_key: bool,
     /// The other keys that this error depends on. If one of them is invalid, this error may be spurious.
-    pub given: Vec<KeyPath>,
+    pub related_keys: Vec<KeyPath>,
 }
 
 /// The machine-readable category of an error.
@@ -181,7 +181,7 @@ impl KeyPath {
     }
 
     /// Whether one path contains the other. Case is ignored, because header names are stored in lowercase.
-    pub fn touches(&self, other: &KeyPath) -> bool {
+    pub fn overlaps(&self, other: &KeyPath) -> bool {
         self.0.iter().zip(&other.0).all(|segments| match segments {
             (KeySegment::Key(left), KeySegment::Key(right)) => left.eq_ignore_ascii_case(right),
             (left, right) => left == right,
@@ -216,7 +216,14 @@ impl fmt::Display for KeyPath {
 
 impl ValidationError {
     pub fn new(at: KeyPath, message: impl Into<String>) -> ValidationError {
-        ValidationError { at, kind: Kind::Value, message: message.into(), hint: None, is_key: false, given: Vec::new() }
+        ValidationError {
+            at,
+            kind: Kind::Value,
+            message: message.into(),
+            hint: None,
+            is_key: false,
+            related_keys: Vec::new(),
+        }
     }
 
     fn conflict(at: KeyPath, message: impl Into<String>, hint: &str) -> ValidationError {
@@ -228,7 +235,7 @@ impl ValidationError {
         if self.kind == Kind::Value {
             self.kind = Kind::Conflict;
         }
-        self.given.extend(keys.iter().map(|key| KeyPath::of(key)));
+        self.related_keys.extend(keys.iter().map(|key| KeyPath::of(key)));
         self
     }
 
@@ -344,7 +351,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
 
     validator.check_arguments("command", command, *secrets_as);
     if let Some(too_long) = size::too_long(service, |_| 0) {
-        validator.add_at(too_long.place(), too_long.to_string()).with_hint(TooLong::HINT);
+        validator.add_at(too_long.key_path(), too_long.to_string()).with_hint(TooLong::HINT);
     }
 
     validator.check_port(service);

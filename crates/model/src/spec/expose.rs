@@ -75,7 +75,7 @@ pub enum PortError {
 
 impl Exposure {
     /// The hint for a port that another service uses.
-    pub const ELSEWHERE: &str = "use another node port: `\"5433:5432/tcp\"` forwards to container port 5432";
+    pub const PORT_CONFLICT_HINT: &str = "use another node port: `\"5433:5432/tcp\"` forwards to container port 5432";
 
     /// Whether this client may connect to the port.
     pub fn admits(&self, client: IpAddr) -> bool {

@@ -48,7 +48,7 @@ impl GitOps {
     }
 
     /// The reason why this repository is refused, if any.
-    pub fn refuses(&self, repo: &Repo) -> Option<String> {
+    pub fn rejection_reason(&self, repo: &Repo) -> Option<String> {
         let is_unencrypted = repo.scheme() == Scheme::Http && !self.allows(repo.host());
         is_unencrypted.then(|| {
             format!(
@@ -61,7 +61,7 @@ impl GitOps {
 }
 
 /// Normalizes a repository directory: `./services/` becomes `services`. Returns `None` for the root.
-pub fn trimmed(path: &str) -> Option<&str> {
+pub fn normalize_directory(path: &str) -> Option<&str> {
     let path = path.trim_start_matches("./").trim_end_matches('/');
     (!path.is_empty() && path != ".").then_some(path)
 }
@@ -92,7 +92,7 @@ mod tests {
             ("./", None),
             ("../x", Some("../x")),
         ] {
-            assert_eq!(trimmed(text), path, "{text}");
+            assert_eq!(normalize_directory(text), path, "{text}");
         }
         assert!(directory("services").is_ok() && directory("../x").is_err() && directory("/etc").is_err());
     }

@@ -116,9 +116,9 @@ const READ_ONLY_PATHS: [&str; 11] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unmountable {
     #[error("it is the host's root directory")]
-    Whole,
+    RootDirectory,
     #[error("it would expose {0} to the container")]
-    Opens(&'static str),
+    Exposes(&'static str),
     #[error("it can only be mounted with `read_only = true`")]
     Writable,
 }
@@ -127,13 +127,13 @@ pub enum Unmountable {
 /// locations of Orca's state.
 pub fn mountable(path: &str, read_only: bool) -> Result<(), Unmountable> {
     if path == "/" {
-        return Err(Unmountable::Whole);
+        return Err(Unmountable::RootDirectory);
     }
     if READ_ONLY_PATHS.iter().any(|readable| is_within(path, readable)) {
         return if read_only { Ok(()) } else { Err(Unmountable::Writable) };
     }
     match PROTECTED_PATHS.iter().find(|protected| is_within(path, protected) || is_within(protected, path)) {
-        Some(protected) => Err(Unmountable::Opens(protected)),
+        Some(protected) => Err(Unmountable::Exposes(protected)),
         None => Ok(()),
     }
 }
@@ -143,12 +143,12 @@ pub fn mountable(path: &str, read_only: bool) -> Result<(), Unmountable> {
 pub fn allowable(path: &str) -> Result<(), Unmountable> {
     match mountable(path, true) {
         // Some paths below it may be mountable.
-        Err(Unmountable::Opens(protected)) if is_within(path, protected) => {
+        Err(Unmountable::Exposes(protected)) if is_within(path, protected) => {
             let has_readable = READ_ONLY_PATHS.iter().any(|readable| is_within(readable, path));
-            if has_readable { Ok(()) } else { Err(Unmountable::Opens(protected)) }
+            if has_readable { Ok(()) } else { Err(Unmountable::Exposes(protected)) }
         }
-        Err(Unmountable::Opens(_)) | Ok(()) => Ok(()),
-        Err(unmountable @ (Unmountable::Whole | Unmountable::Writable)) => Err(unmountable),
+        Err(Unmountable::Exposes(_)) | Ok(()) => Ok(()),
+        Err(unmountable @ (Unmountable::RootDirectory | Unmountable::Writable)) => Err(unmountable),
     }
 }
 
@@ -156,21 +156,21 @@ impl Unmountable {
     /// The hint that accompanies the error message.
     pub fn advice(self) -> String {
         match self {
-            Unmountable::Whole => {
+            Unmountable::RootDirectory => {
                 "specify only the directory that the service needs, such as \"/srv/media\"".to_owned()
             }
             Unmountable::Writable => "add `read_only = true`".to_owned(),
-            Unmountable::Opens("/etc") => {
+            Unmountable::Exposes("/etc") => {
                 "copy the required files into a separate directory, such as \"/srv/NAME\"; from \
                      /etc, only files without secrets can be mounted, read-only: /etc/ssl/certs, \
                      /etc/localtime, /etc/hosts and similar"
                     .to_owned()
             }
-            Unmountable::Opens("/var/run/docker.sock" | "/run/docker.sock") => {
+            Unmountable::Exposes("/var/run/docker.sock" | "/run/docker.sock") => {
                 "mount a separate directory, such as \"/srv/NAME\"; for the socket itself, set `docker_socket`"
                     .to_owned()
             }
-            Unmountable::Opens(_) => "put the required files into a separate directory, such as \"/srv/NAME\", and \
+            Unmountable::Exposes(_) => "put the required files into a separate directory, such as \"/srv/NAME\", and \
                      mount that directory"
                 .to_owned(),
         }
@@ -200,7 +200,7 @@ impl Allowance {
     }
 
     /// Describes the access from the requester's point of view.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Allowance::Privileged => "to be privileged".to_owned(),
             Allowance::Network => "the host's network".to_owned(),

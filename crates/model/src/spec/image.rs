@@ -163,7 +163,7 @@ pub fn short_digest(digest: &str) -> &str {
 }
 
 /// Whether a reference follows a mutable tag rather than a fixed digest.
-pub fn can_move(name: &str) -> bool {
+pub fn is_mutable_tag(name: &str) -> bool {
     !name.contains('@')
 }
 

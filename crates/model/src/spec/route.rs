@@ -178,7 +178,7 @@ impl fmt::Display for Host {
 
 impl Route {
     /// The route that matches all paths of a host.
-    pub fn everything_of(host: &str) -> Route {
+    pub fn all_paths_of(host: &str) -> Route {
         Route { host: Host::Exact(host.to_owned()), path: "/".to_owned() }
     }
 

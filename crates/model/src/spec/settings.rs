@@ -89,7 +89,7 @@ impl Settings {
     pub const ACME_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
     /// The tables that refer to this secret.
-    pub fn tables_with(&self, secret: &SecretName) -> Vec<&'static str> {
+    pub fn tables_using(&self, secret: &SecretName) -> Vec<&'static str> {
         // Except for the repository credential, references in settings have no scope.
         let global_name = secret.is_global().then(|| secret.name());
         let mut ai = self.ai.iter().filter_map(|ai| ai.key.as_ref()).flat_map(Template::secrets);
@@ -133,7 +133,7 @@ impl Settings {
     }
 
     /// The host access that a service requests but is not allowed.
-    pub fn forbids<'a>(&self, service: &'a Service) -> Vec<HostDemand<'a>> {
+    pub fn forbidden_access<'a>(&self, service: &'a Service) -> Vec<HostDemand<'a>> {
         service.host_demands().into_iter().filter(|demand| !self.allows(*demand)).collect()
     }
 
@@ -142,8 +142,8 @@ impl Settings {
     }
 
     /// The host access that a service has under these settings and would lose under `next`.
-    pub fn takes_away(&self, next: &Settings, service: &Service) -> BTreeSet<Allowance> {
-        let lost = next.forbids(service).into_iter().filter(|demand| self.allows(*demand));
+    pub fn revoked_access(&self, next: &Settings, service: &Service) -> BTreeSet<Allowance> {
+        let lost = next.forbidden_access(service).into_iter().filter(|demand| self.allows(*demand));
         lost.map(Allowance::from).collect()
     }
 }

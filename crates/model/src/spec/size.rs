@@ -21,7 +21,8 @@ const STRING_OVERHEAD_BYTES: usize = 1 + 8;
 /// An argument or environment that exceeds the kernel's size limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TooLong {
-    pub what: OversizedPart,
+    #[serde(rename = "what")]
+    pub part: OversizedPart,
     pub bytes: usize,
     pub max: usize,
 }
@@ -43,7 +44,7 @@ impl TooLong {
 
 impl fmt::Display for TooLong {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let TooLong { what: part, bytes, max } = self;
+        let TooLong { part, bytes, max } = self;
         match part {
             OversizedPart::Variable(name) => write!(
                 f,
@@ -88,7 +89,7 @@ fn too_long_for_process(
         let bytes = Template::of_stored_argument(text).length(&secret_size);
         (OversizedPart::Argument(index), bytes)
     });
-    too_long_of(variables.chain(arguments))
+    first_too_long(variables.chain(arguments))
 }
 
 fn is_mounted_as_file(template: &Template, secrets_as: SecretsAs) -> bool {
@@ -96,15 +97,15 @@ fn is_mounted_as_file(template: &Template, secrets_as: SecretsAs) -> bool {
 }
 
 /// The first string that is too long. The given sizes exclude the NUL.
-pub fn too_long_of(strings: impl Iterator<Item = (OversizedPart, usize)>) -> Option<TooLong> {
+pub fn first_too_long(strings: impl Iterator<Item = (OversizedPart, usize)>) -> Option<TooLong> {
     let mut total = 0;
     for (part, bytes) in strings {
         if bytes + 1 > STRING_BYTES_MAX {
-            return Some(TooLong { what: part, bytes, max: STRING_BYTES_MAX - 1 });
+            return Some(TooLong { part, bytes, max: STRING_BYTES_MAX - 1 });
         }
         total += bytes + STRING_OVERHEAD_BYTES;
     }
-    (total > TOTAL_BYTES_MAX).then_some(TooLong { what: OversizedPart::All, bytes: total, max: TOTAL_BYTES_MAX })
+    (total > TOTAL_BYTES_MAX).then_some(TooLong { part: OversizedPart::All, bytes: total, max: TOTAL_BYTES_MAX })
 }
 
 #[cfg(test)]
@@ -134,7 +135,7 @@ mod tests {
     }
 
     fn oversized_argument(index: usize, bytes: usize) -> Option<TooLong> {
-        Some(TooLong { what: OversizedPart::Argument(index), bytes, max: 131_071 })
+        Some(TooLong { part: OversizedPart::Argument(index), bytes, max: 131_071 })
     }
 
     #[test]
@@ -142,7 +143,7 @@ mod tests {
         // With `BIG=` and the NUL, the first value has exactly 128 KiB, and the second has one byte more.
         let fits = STRING_BYTES_MAX - 5;
         assert_eq!(check_env(&env_with_value("x".repeat(fits)), SecretsAs::Env), None);
-        let too_long = TooLong { what: OversizedPart::Variable("BIG".to_owned()), bytes: 131_072, max: 131_071 };
+        let too_long = TooLong { part: OversizedPart::Variable("BIG".to_owned()), bytes: 131_072, max: 131_071 };
         assert_eq!(check_env(&env_with_value("x".repeat(fits + 1)), SecretsAs::Env), Some(too_long.clone()));
 
         assert_eq!(check_env(&env_with_secret(fits - 1_000), SecretsAs::Env), None);
@@ -158,6 +159,6 @@ mod tests {
         assert_eq!(check_arguments(&["a".to_owned(), text_of_length(131_072)]), oversized_argument(1, 131_072));
         assert_eq!(check_arguments(&["${secrets.A}${secrets.A}".to_owned()]), oversized_argument(0, 140_000));
         let too_long = check_arguments(&vec![text_of_length(131_000); 9]).unwrap();
-        assert_eq!((too_long.what, too_long.bytes), (OversizedPart::All, 9 * 131_009));
+        assert_eq!((too_long.part, too_long.bytes), (OversizedPart::All, 9 * 131_009));
     }
 }

@@ -20,7 +20,8 @@ pub const ATTEMPTS_KEPT: usize = 20;
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Attempts {
     /// The last allocated attempt number.
-    pub made: u64,
+    #[serde(rename = "made")]
+    pub last_number: u64,
     /// The template of a job's last successful run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub completed: Option<Revision>,
@@ -38,7 +39,8 @@ pub struct Attempt {
     /// Starts at 1 and increases with each retry of the same run.
     pub tries: u32,
     /// When the attempt was requested.
-    pub asked: Timestamp,
+    #[serde(rename = "asked")]
+    pub requested_at: Timestamp,
     /// A client receives its output directly, so its node waits for that client before it starts the container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub attached: bool,
@@ -78,8 +80,13 @@ pub enum AttemptPurpose {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub enum Cancelled {
-    TimedOut { after_secs: u64 },
-    Because { reason: String },
+    TimedOut {
+        after_secs: u64,
+    },
+    #[serde(rename = "because")]
+    Aborted {
+        reason: String,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,7 +110,8 @@ pub enum AttemptResult {
     },
     Cancelled(Cancelled),
     /// Its command was never started.
-    NotBegun {
+    #[serde(rename = "not_begun")]
+    NotStarted {
         reason: String,
     },
     /// The attempt may have run, but its result is unknown.
@@ -118,7 +126,7 @@ impl Attempts {
     }
 
     /// The attempts that are not known to have finished.
-    pub fn going(&self) -> impl Iterator<Item = &Attempt> {
+    pub fn active(&self) -> impl Iterator<Item = &Attempt> {
         self.all.iter().filter(|attempt| attempt.ended.is_none())
     }
 
@@ -146,14 +154,20 @@ impl Attempts {
     }
 
     /// Adds an unplaced attempt.
-    pub fn add(&mut self, purpose: AttemptPurpose, revision: Revision, tries: u32, asked: Timestamp) -> &mut Attempt {
-        self.made += 1;
+    pub fn add(
+        &mut self,
+        purpose: AttemptPurpose,
+        revision: Revision,
+        tries: u32,
+        requested_at: Timestamp,
+    ) -> &mut Attempt {
+        self.last_number += 1;
         self.all.push_back(Attempt {
-            number: self.made,
+            number: self.last_number,
             purpose,
             revision,
             tries,
-            asked,
+            requested_at,
             attached: false,
             input: None,
             omitted_volumes: Vec::new(),
@@ -193,7 +207,7 @@ impl AttemptResult {
     pub fn exit_code(&self) -> Option<i64> {
         match self {
             AttemptResult::Exited { code, .. } => Some(*code),
-            AttemptResult::Cancelled(_) | AttemptResult::NotBegun { .. } | AttemptResult::Unknown { .. } => None,
+            AttemptResult::Cancelled(_) | AttemptResult::NotStarted { .. } | AttemptResult::Unknown { .. } => None,
         }
     }
 }
@@ -202,7 +216,7 @@ impl std::fmt::Display for Cancelled {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Cancelled::TimedOut { after_secs } => write!(f, "it was stopped after {after_secs} s (`timeout_secs`)"),
-            Cancelled::Because { reason } => write!(f, "it was stopped: {reason}"),
+            Cancelled::Aborted { reason } => write!(f, "it was stopped: {reason}"),
         }
     }
 }
@@ -215,7 +229,7 @@ impl std::fmt::Display for AttemptResult {
             AttemptResult::Exited { out_of_memory: true, .. } => f.write_str("failed: it ran out of memory"),
             AttemptResult::Exited { code, .. } => write!(f, "failed with exit code {code}"),
             AttemptResult::Cancelled(cancelled) => write!(f, "did not finish: {cancelled}"),
-            AttemptResult::NotBegun { reason } => write!(f, "could not be started: {reason}"),
+            AttemptResult::NotStarted { reason } => write!(f, "could not be started: {reason}"),
             AttemptResult::Unknown { reason } => write!(f, "ended with an unknown result: {reason}"),
         }
     }
@@ -223,7 +237,7 @@ impl std::fmt::Display for AttemptResult {
 
 impl Attempt {
     /// Names the attempt in a message.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         let Attempt { number, revision, tries, .. } = self;
         match &self.purpose {
             AttemptPurpose::Release => format!("the release command of {revision} (attempt {number})"),

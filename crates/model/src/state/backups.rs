@@ -8,7 +8,7 @@ use crate::id::ServiceName;
 use crate::spec::VolumeSource;
 use crate::spec::cron::next_after;
 use crate::state::State;
-use crate::time::{SET_MIN, Timestamp};
+use crate::time::{CLOCK_STEP_MIN, Timestamp};
 use crate::volume::{VolumeKind, VolumeStatus};
 
 /// A failed backup is retried after as much time as has passed since the scheduled run started, within these bounds.
@@ -32,15 +32,16 @@ impl State {
     pub fn backup_retry(&self) -> Option<Timestamp> {
         // A run records its start time when it finishes, even if the schedule was removed meanwhile.
         let is_scheduled = self.settings.backup.as_ref().is_some_and(|settings| settings.schedule.is_some());
-        let started_at = *self.backups.begun.get(&Schedulable::Backup).filter(|_| is_scheduled)?;
+        let started_at = *self.backups.handled_until.get(&Schedulable::Backup).filter(|_| is_scheduled)?;
 
         let volumes = self.services.keys().flat_map(|name| self.backed_up_volumes(name));
-        let volumes = volumes.filter(|volume| self.backup_hindrance(volume).is_none());
+        let volumes = volumes.filter(|volume| self.backup_skip_reason(volume).is_none());
         let records = volumes.filter_map(|volume| self.backups.volumes.get(&volume));
         let failures = records.filter(|record| !record.lost).filter_map(|record| record.failure.as_ref());
         // `started_at` is from the leader's wall clock. The state's clock, which dates a failure, can be behind by
-        // `SET_MIN`.
-        let recent = failures.chain(&self.backups.state.failure).filter(|failure| failure.at + SET_MIN >= started_at);
+        // `CLOCK_STEP_MIN`.
+        let recent =
+            failures.chain(&self.backups.state.failure).filter(|failure| failure.at + CLOCK_STEP_MIN >= started_at);
         recent.map(|failure| failure.at + failure.at.since(started_at).clamp(RETRY_MIN, RETRY_MAX)).min()
     }
 
@@ -60,7 +61,7 @@ impl State {
     }
 
     /// Why a volume has no data that a backup may read.
-    pub fn backup_hindrance(&self, volume: &VolumeName) -> Option<&'static str> {
+    pub fn backup_skip_reason(&self, volume: &VolumeName) -> Option<&'static str> {
         match self.volumes.get(volume).map(|record| record.status) {
             Some(VolumeStatus::Missing) => Some("it is missing on its node"),
             Some(VolumeStatus::Lost) => Some("its node is no longer in the cluster"),
@@ -77,7 +78,7 @@ impl State {
         });
         schedules.into_iter().flatten().filter_map(move |(operation, cron)| {
             // A clock that was set back must not suppress the schedule.
-            let handled_until = self.backups.begun.get(&operation).map_or(now, |at| (*at).min(now));
+            let handled_until = self.backups.handled_until.get(&operation).map_or(now, |at| (*at).min(now));
             next_after(cron?, handled_until).map(|at| (operation, at))
         })
     }

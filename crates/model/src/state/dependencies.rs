@@ -62,7 +62,7 @@ impl State {
     }
 
     /// Whether a service cannot start until it is deployed again, because the revision that it awaits was rolled back.
-    pub fn awaits_in_vain(&self, name: &ServiceName, deployed: &Deployed) -> bool {
+    pub fn awaits_rolled_back_revision(&self, name: &ServiceName, deployed: &Deployed) -> bool {
         deployed.rollout.is_none()
             && self.awaited_revision(name, deployed).is_some_and(|awaited| awaited.is_rolled_back)
     }

@@ -10,7 +10,7 @@ use crate::webhook::{Ignored, POLLED, Polled, Webhook, WebhookTarget};
 impl State {
     /// Whether the webhook accepts this push. A build orders commits by the Git history, so its webhook does not
     /// ignore a commit because of its time.
-    pub fn judge_push(
+    pub fn check_webhook_push(
         &self,
         webhook: &Webhook,
         delivery: Option<&str>,
@@ -24,7 +24,7 @@ impl State {
             WebhookTarget::Infra { .. } | WebhookTarget::Previews { .. } => false,
         };
 
-        match webhook.judge(delivery, push, now, self.version) {
+        match webhook.check_push(delivery, push, now, self.version) {
             Err(Ignored::Older) if is_built => Ok(()),
             verdict => verdict,
         }
@@ -46,7 +46,7 @@ impl State {
             credential: gitops.credential.clone(),
             role: Role::Deployer,
             project: None,
-            created: cluster.founded,
+            created: cluster.created_at,
             by: Actor::Orca,
             progress,
             repo,

@@ -85,6 +85,6 @@ impl State {
         }
 
         // Runs missed while the cluster was down are not caught up.
-        self.backups.begun.values_mut().for_each(|handled_until| *handled_until = now);
+        self.backups.handled_until.values_mut().for_each(|handled_until| *handled_until = now);
     }
 }

@@ -39,13 +39,13 @@ impl Preview {
     pub const PERMANENT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
     /// When the preview expires.
-    pub fn ends(&self) -> Timestamp {
+    pub fn expires_at(&self) -> Timestamp {
         self.since + self.lifetime
     }
 
     /// When the expiry is announced.
     pub fn announced_from(&self) -> Timestamp {
-        self.ends() - NOTICE.min(self.lifetime / 10)
+        self.expires_at() - NOTICE.min(self.lifetime / 10)
     }
 }
 
@@ -106,8 +106,12 @@ pub enum PreviewError {
     Module(ServiceName),
     #[error("{from} has no service that can be copied to a preview{}", NoteList(.notes))]
     Empty { from: Label, notes: Vec<String> },
-    #[error("{service} cannot be copied: {fault}")]
-    Invalid { service: ServiceName, fault: String },
+    #[error("{service} cannot be copied: {error_message}")]
+    Invalid {
+        service: ServiceName,
+        #[serde(rename = "fault")]
+        error_message: String,
+    },
 }
 
 /// Displays the notes after a colon, separated by semicolons.

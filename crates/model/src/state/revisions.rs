@@ -67,6 +67,6 @@ impl RevisionRecord {
     pub fn has_configuration_of(&self, later: &RevisionRecord) -> bool {
         let rescaled = Service { replicas: later.spec.replicas, ..self.spec.clone() };
         let is_same_image = self.template == later.template || self.digest.is_none() || self.digest == later.digest;
-        is_same_image && change(&rescaled, &later.spec).is_nothing()
+        is_same_image && change(&rescaled, &later.spec).is_empty()
     }
 }

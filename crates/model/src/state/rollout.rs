@@ -32,7 +32,8 @@ pub struct Rollout {
     /// When the first old replica was instructed to stop, if it must exit before a new one starts. The downtime is
     /// measured from this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub left: Option<Timestamp>,
+    #[serde(rename = "left")]
+    pub downtime_start: Option<Timestamp>,
     /// The start of the canary's measurement, if it is promoted automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Trial>,
@@ -46,7 +47,8 @@ pub struct Rollout {
 pub struct Trial {
     pub since: Timestamp,
     /// The counters of the canary.
-    pub tried: TrafficBaseline,
+    #[serde(rename = "tried")]
+    pub canary_counters: TrafficBaseline,
     /// The counters of the revision that the canary would replace.
     pub settled: TrafficBaseline,
 }
@@ -57,7 +59,8 @@ pub enum Direction {
     Forward,
     /// The rollout is returning to the settled revision.
     Back {
-        why: RolloutFailure,
+        #[serde(rename = "why")]
+        reason: RolloutFailure,
     },
 }
 
@@ -69,7 +72,8 @@ pub struct RolloutFailure {
     pub evidence: Vec<Evidence>,
     pub fix: Option<String>,
     /// Whether a user requested the rollback.
-    pub asked: bool,
+    #[serde(rename = "asked")]
+    pub is_user_requested: bool,
 }
 
 /// One observation that supports a diagnosis. It is serialized as one line, in which replica output has the prefix
@@ -116,7 +120,8 @@ pub struct Baseline {
     pub at: Timestamp,
     /// The counters of each proxy at that time.
     #[serde(default)]
-    pub tally: TrafficBaseline,
+    #[serde(rename = "tally")]
+    pub proxy_counters: TrafficBaseline,
     /// The traffic of the preceding minute.
     pub before: Window,
 }
@@ -168,7 +173,8 @@ pub struct Receipt {
     pub was_ready: bool,
     /// The counters at the end of `during`. They are kept until `after` has been computed from them.
     #[serde(default, skip_serializing_if = "TrafficBaseline::is_empty")]
-    pub tally: TrafficBaseline,
+    #[serde(rename = "tally")]
+    pub proxy_counters: TrafficBaseline,
 }
 
 /// How a rollout ended.
@@ -197,8 +203,8 @@ impl Receipt {
 
     /// The receipt as it is shown to users, without the internal counters.
     #[must_use]
-    pub fn told(&self) -> Receipt {
-        Receipt { tally: TrafficBaseline::default(), ..self.clone() }
+    pub fn without_counters(&self) -> Receipt {
+        Receipt { proxy_counters: TrafficBaseline::default(), ..self.clone() }
     }
 }
 
@@ -250,8 +256,8 @@ mod tests {
         );
 
         let rollout: Rollout = serde_json::from_str(&rollout).unwrap();
-        assert!(rollout.baseline.is_some_and(|baseline| baseline.tally.is_empty()) && rollout.trial.is_none());
+        assert!(rollout.baseline.is_some_and(|baseline| baseline.proxy_counters.is_empty()) && rollout.trial.is_none());
         let receipt: Receipt = serde_json::from_str(&receipt).unwrap();
-        assert!(receipt.tally.is_empty() && !receipt.during.at_least);
+        assert!(receipt.proxy_counters.is_empty() && !receipt.during.at_least);
     }
 }

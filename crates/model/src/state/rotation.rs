@@ -23,7 +23,9 @@ pub enum RotationStep<'a> {
 impl State {
     /// The scope's data key for new values. `None` if there is no key or the newest has expired.
     pub fn sealing_key(&self, scope: &Scope, now: Timestamp) -> Option<&SealedDataKey> {
-        self.newest_data_key(scope).filter(|newest| !newest.key.is_spent(newest.uses, now)).map(|newest| &newest.key)
+        self.newest_data_key(scope)
+            .filter(|newest| !newest.key.needs_rotation(newest.uses, now))
+            .map(|newest| &newest.key)
     }
 
     /// The version of the scope's next data key.
@@ -33,7 +35,7 @@ impl State {
 
     /// The next step of a scope's rotation. A step reseals at most `bytes_max` bytes or a single value, so that it does
     /// not delay other changes for long.
-    pub fn next_of_rotation(&self, scope: &Scope, now: Timestamp, bytes_max: usize) -> RotationStep<'_> {
+    pub fn next_rotation_step(&self, scope: &Scope, now: Timestamp, bytes_max: usize) -> RotationStep<'_> {
         let is_rotating = self.newest_data_key(scope).is_some_and(|newest| newest.rotating);
         let Some(key) = self.sealing_key(scope, now).filter(|_| is_rotating) else {
             return RotationStep::NewKey { version: self.next_data_key(scope) };

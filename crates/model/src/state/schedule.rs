@@ -15,9 +15,11 @@ pub struct ScheduleRecord {
     pub run: Option<Run>,
     pub last: Option<LastRun>,
     /// When an event last reported the result of a run.
-    pub told: Timestamp,
+    #[serde(rename = "told")]
+    pub last_reported_at: Timestamp,
     /// The number of runs that have had the same result since that event.
-    pub untold: u32,
+    #[serde(rename = "untold")]
+    pub unreported_runs: u32,
     /// Set after the clock was set back: the due times before this one have already been decided.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub decided: Option<Timestamp>,
@@ -35,7 +37,8 @@ pub struct LastRun {
     pub due: Timestamp,
     /// Absent if the run was not assigned to a replica.
     pub replica: Option<ReplicaId>,
-    pub ending: RunOutcome,
+    #[serde(rename = "ending")]
+    pub end_reason: RunOutcome,
 }
 
 /// The result of a scheduled run.

@@ -28,7 +28,7 @@ impl State {
     fn uses_secret(&self, service: &ServiceName, deployed: &Deployed, name: &SecretName) -> bool {
         let resolves_to_secret =
             self.secret(&service.project, name.name()).is_some_and(|(resolved, _)| resolved == *name);
-        let mut specs = deployed.records_at_stake().map(|record| &record.spec);
+        let mut specs = deployed.target_and_fallback_records().map(|record| &record.spec);
 
         resolves_to_secret
             && deployed.removal.is_none()
@@ -85,7 +85,7 @@ impl State {
     pub fn settings_with(&self, name: &SecretName) -> Vec<String> {
         let webhooks = self.webhooks.hooks.values().filter(|webhook| webhook.credential.as_ref() == Some(name));
         let webhooks = webhooks.map(|webhook| format!("webhook {}", webhook.name));
-        self.settings.tables_with(name).into_iter().map(str::to_owned).chain(webhooks).collect()
+        self.settings.tables_using(name).into_iter().map(str::to_owned).chain(webhooks).collect()
     }
 
     /// The secrets in this data key's scope that are sealed with an older key.

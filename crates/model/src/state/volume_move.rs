@@ -64,7 +64,7 @@ impl State {
             Some((VolumeKind::Host { service, .. }, Location::Host(host))) => {
                 name.service == *service
                     && deployed
-                        .records_at_stake()
+                        .target_and_fallback_records()
                         .any(|record| record.spec.exclusive_host_paths().any(|path| path == host))
             }
             Some((VolumeKind::Image { service, .. } | VolumeKind::Host { service, .. }, _)) => name.service == *service,
@@ -92,7 +92,7 @@ impl State {
     /// Tests the specifications that a service runs, or may run when its rollout ends.
     pub(super) fn any_spec(&self, name: &ServiceName, deployed: &Deployed, test: impl Fn(&Service) -> bool) -> bool {
         let placed = self.placements_of(name).filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
-        deployed.records_at_stake().chain(placed).any(|record| test(&record.spec))
+        deployed.target_and_fallback_records().chain(placed).any(|record| test(&record.spec))
     }
 
     /// These volumes, the services that use them, the other volumes of those services, and so on.
@@ -132,7 +132,7 @@ impl State {
 
     /// Whether the service should have replicas, but none is placed to serve.
     fn lacks_serving_replica(&self, service: &ServiceName) -> bool {
-        self.services.get(service).is_some_and(|deployed| deployed.wanted() > 0)
+        self.services.get(service).is_some_and(|deployed| deployed.desired_replicas() > 0)
             && self.placements_of(service).all(|(_, placement)| placement.state != PlacementState::Serve)
     }
 

@@ -106,7 +106,7 @@ impl State {
     /// Whether a service writes data that only one node has.
     pub fn is_pinned(&self, service: &ServiceName) -> bool {
         let spec = self.services.get(service).map(|deployed| deployed.spec());
-        spec.is_some_and(|spec| spec.keeps_data() || self.detected_volumes(service, spec).next().is_some())
+        spec.is_some_and(|spec| spec.writes_named_volume() || self.detected_volumes(service, spec).next().is_some())
     }
 
     /// Whether a service has an image or host volume that only one container may use at a time.

@@ -34,7 +34,8 @@ pub struct AttemptStatus {
     pub revision: Revision,
     pub tries: u32,
     /// When the attempt was requested.
-    pub asked: Timestamp,
+    #[serde(rename = "asked")]
+    pub requested_at: Timestamp,
     /// Whether the node waits for a client that receives the output directly.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub attached: bool,

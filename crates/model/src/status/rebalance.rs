@@ -13,7 +13,7 @@ use crate::report::waiting::NodeRejection;
 pub struct Rebalance {
     pub moves: Vec<PlannedMove>,
     /// Replicas that cannot move. Those that merely have no better node are not listed.
-    pub fixed: Vec<Fixed>,
+    pub fixed: Vec<UnmovableReplica>,
     pub nodes: Vec<NodeReplicas>,
 }
 
@@ -28,11 +28,11 @@ pub struct PlannedMove {
 
 /// A replica that cannot move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fixed {
+pub struct UnmovableReplica {
     pub replica: ReplicaId,
     pub service: ServiceName,
     pub node: String,
-    pub reason: RebalanceObstacle,
+    pub reason: RebalanceBlocker,
 }
 
 /// The number of serving replicas on a node.
@@ -46,7 +46,7 @@ pub struct NodeReplicas {
 /// Why a replica cannot move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RebalanceObstacle {
+pub enum RebalanceBlocker {
     Volume(Label),
     HostPath(String),
     Pinned,
@@ -70,22 +70,22 @@ impl Rebalance {
     }
 }
 
-impl fmt::Display for RebalanceObstacle {
+impl fmt::Display for RebalanceBlocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            RebalanceObstacle::Volume(name) => write!(f, "its volume `{name}` is on this node"),
-            RebalanceObstacle::HostPath(path) => write!(f, "it mounts the host path {path}"),
-            RebalanceObstacle::Pinned => f.write_str("it is pinned to this node"),
-            RebalanceObstacle::Packed => f.write_str("its placement strategy is \"binpack\""),
-            RebalanceObstacle::Recreate => {
+            RebalanceBlocker::Volume(name) => write!(f, "its volume `{name}` is on this node"),
+            RebalanceBlocker::HostPath(path) => write!(f, "it mounts the host path {path}"),
+            RebalanceBlocker::Pinned => f.write_str("it is pinned to this node"),
+            RebalanceBlocker::Packed => f.write_str("its placement strategy is \"binpack\""),
+            RebalanceBlocker::Recreate => {
                 f.write_str("it must stop before its successor starts, which would interrupt it")
             }
-            RebalanceObstacle::Rollout => f.write_str("a rollout is in progress"),
-            RebalanceObstacle::Removal => f.write_str("the service is being removed"),
-            RebalanceObstacle::NotReady => f.write_str("not all replicas of the service are ready"),
-            RebalanceObstacle::Dependency(name) => write!(f, "it depends on `{name}`, which is not ready"),
-            RebalanceObstacle::NodeDrained => f.write_str("its node is being drained"),
-            RebalanceObstacle::NoOtherNode(refused) => {
+            RebalanceBlocker::Rollout => f.write_str("a rollout is in progress"),
+            RebalanceBlocker::Removal => f.write_str("the service is being removed"),
+            RebalanceBlocker::NotReady => f.write_str("not all replicas of the service are ready"),
+            RebalanceBlocker::Dependency(name) => write!(f, "it depends on `{name}`, which is not ready"),
+            RebalanceBlocker::NodeDrained => f.write_str("its node is being drained"),
+            RebalanceBlocker::NoOtherNode(refused) => {
                 let reasons: Vec<String> = refused.iter().map(|(node, reason)| format!("{node}: {reason}")).collect();
                 write!(f, "no other node can run it ({})", reasons.join("; "))
             }

@@ -12,7 +12,7 @@ use crate::time::Timestamp;
 /// The maximum size of a body. GitHub sends up to 25 MB for one push.
 pub const BODY_BYTES_MAX: u64 = 25 << 20;
 /// Most bodies are far smaller than this. Only a few larger ones may be in memory at the same time.
-pub const BODY_BYTES_USUAL: u64 = 1 << 20;
+pub const SMALL_BODY_BYTES_MAX: u64 = 1 << 20;
 /// The maximum length of a delivery ID. Git hosts send UUIDs.
 pub const ID_LENGTH_MAX: usize = 100;
 /// The length to which an author's name and the first line of a commit message are truncated.

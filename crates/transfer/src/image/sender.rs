@@ -7,7 +7,7 @@ use std::time::Duration;
 use bollard::models::ImageInspect;
 use orca_model::report::replica::Pulling;
 use orca_wire::Stream;
-use orca_wire::message::image::{ImageMessage, Offer, SILENCE_MAX};
+use orca_wire::message::image::{ImageMessage, Offer, TRANSFER_IDLE_TIMEOUT};
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
@@ -74,12 +74,12 @@ impl ImageSender {
         stream: &mut Stream,
         progress: &mut (dyn FnMut(Pulling) + Send),
     ) -> Result<u64, TransferError> {
-        stream.may_rest();
+        stream.allow_long_pauses();
         stream.send(&ImageMessage::Offer(export.offer.clone())).await?;
 
         let mut sent = 0;
         for _ in 0..=ARCHIVES_MAX {
-            match stream.next_within(SILENCE_MAX).await? {
+            match stream.next_within(TRANSFER_IDLE_TIMEOUT).await? {
                 ImageMessage::Request { skip } => sent += self.send_archive(export, skip, stream, progress).await?,
                 ImageMessage::Loaded => return Ok(sent),
                 other => return Err(other.into()),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
-use orca_wire::message::image::SILENCE_MAX;
+use orca_wire::message::image::TRANSFER_IDLE_TIMEOUT;
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::task::spawn_blocking;
 use tracing::debug;
@@ -61,7 +61,7 @@ impl Spool {
 
         let mut writer =
             BufWriter::with_capacity(WRITE_LENGTH, create_unlinked_file(directory, size).await.map_err(write_error)?);
-        let client = api.client_with_timeout(SILENCE_MAX)?;
+        let client = api.client_with_timeout(TRANSFER_IDLE_TIMEOUT)?;
         let mut chunks = Box::pin(client.export_image(id));
         let mut length = 0;
         while let Some(chunk) = chunks.next().await {

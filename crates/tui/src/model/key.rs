@@ -29,7 +29,7 @@ impl Model {
             return vec![Intent::Quit];
         }
 
-        self.settle();
+        self.sync_selection();
         self.notice = None;
         let intents = match std::mem::replace(&mut self.mode, Mode::Browse) {
             Mode::Browse => self.handle_browse_key(key.code, control),
@@ -49,7 +49,7 @@ impl Model {
             }
         };
 
-        self.settle();
+        self.sync_selection();
         intents
     }
 

@@ -115,7 +115,7 @@ impl Model {
 
         let name = &node.name;
         let replicas = count(node.replicas, "replica");
-        let question = match (availability, node.keeps.as_slice()) {
+        let question = match (availability, node.pinned_services.as_slice()) {
             (Availability::Serve, _) => format!("Allow replicas on {name} again?"),
             (Availability::Drain | Availability::Leave, []) => format!("Drain {name} and move its {replicas}?"),
             (Availability::Drain | Availability::Leave, pinned) => format!(

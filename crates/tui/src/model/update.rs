@@ -12,12 +12,12 @@ use crate::paint::clean;
 use crate::view::View;
 
 impl Model {
-    /// Applies an update, and may request more data. [`Model::settle`] locates the selected row once before the next
+    /// Applies an update, and may request more data. [`Model::sync_selection`] locates the selected row once before the next
     /// frame, regardless of the number of updates.
-    pub fn learn(&mut self, update: ModelUpdate) -> Vec<Intent> {
+    pub fn apply_update(&mut self, update: ModelUpdate) -> Vec<Intent> {
         let mut intents = Vec::new();
         match update {
-            ModelUpdate::Me(user) => self.user = Some(user),
+            ModelUpdate::CurrentUser(user) => self.user = Some(user),
             ModelUpdate::Status(status) => {
                 let Status { cluster, generation, nodes, mut services, health, .. } = *status;
                 self.health = health;
@@ -30,7 +30,7 @@ impl Model {
                 self.connection_loss = None;
                 intents.extend(self.view_request());
             }
-            ModelUpdate::Changed { generation, services, gone } => {
+            ModelUpdate::Changed { generation, services, removed: gone } => {
                 self.generation = self.generation.max(generation);
                 self.services.retain(|service| !gone.contains(&service.name));
                 for service in services {
@@ -112,7 +112,7 @@ impl Model {
                 self.show_error(reason);
             }
             ModelUpdate::Done(text) => self.show_info(text),
-            ModelUpdate::Lost(reason) => {
+            ModelUpdate::ConnectionLost(reason) => {
                 let since = self.connection_loss.as_ref().map_or(self.now, |connection_loss| connection_loss.since);
                 self.connection_loss = Some(ConnectionLoss { since, reason: clean(&reason) });
             }
@@ -185,11 +185,11 @@ impl Model {
             (View::Deliveries(webhook), kind) if is_push(kind) => Some(Load::Deliveries(webhook.clone())),
             (
                 View::Jobs | View::Page(Page::Runs(_)),
-                EventKind::RunAsked | EventKind::RunStarted | EventKind::RunDone | EventKind::RunFailed,
+                EventKind::RunRequested | EventKind::RunStarted | EventKind::RunDone | EventKind::RunFailed,
             ) => Some(Load::Jobs),
             (
                 View::Backups | View::Snapshots(_),
-                EventKind::BackupMade
+                EventKind::BackupCreated
                 | EventKind::BackupFailed
                 | EventKind::BackupDrilled
                 | EventKind::BackupRestored

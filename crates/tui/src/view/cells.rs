@@ -59,8 +59,8 @@ impl<'a> Item<'a> {
             Item::Finding(finding) => lines.extend(finding.fix.as_deref().map(|fix| labelled("fix  ", fix))),
             Item::Webhook(webhook) => lines.extend(webhook.url.as_deref().map(|url| labelled("URL  ", url))),
             Item::Volume(volume) => lines = storage::volume_detail(volume, now),
-            Item::Node(node) if node.duty != Availability::Serve && !node.keeps.is_empty() => {
-                let services: Vec<String> = node.keeps.iter().map(ToString::to_string).collect();
+            Item::Node(node) if node.availability != Availability::Serve && !node.pinned_services.is_empty() => {
+                let services: Vec<String> = node.pinned_services.iter().map(ToString::to_string).collect();
                 lines = vec![
                     labelled("why  ", &format!("volumes keep these services on it: {}", services.join(", "))),
                     labelled("fix  ", &format!("orca drain {} --move-volumes", node.name)),
@@ -147,7 +147,7 @@ fn labelled(label: &'static str, text: &str) -> Line<'static> {
 }
 
 fn node_cells(node: &NodeStatus, now: Timestamp) -> Vec<Line<'static>> {
-    let (style, label) = labels::condition(node, node.last_heard.map(|time| now.since(time)));
+    let (style, label) = labels::condition(node, node.last_contact_at.map(|time| now.since(time)));
     let mut cells = vec![
         text(PLAIN, clean(&node.name)),
         text(style, label),
@@ -163,7 +163,7 @@ fn node_cells(node: &NodeStatus, now: Timestamp) -> Vec<Line<'static>> {
     cells.push(text(PLAIN, facts.cpu.to_string()));
     cells.push(text(PLAIN, format!("{} of {}", facts.memory_available, facts.memory)));
     cells.push(text(PLAIN, facts.disk_available.to_string()));
-    cells.push(match (&facts.fault, facts.unwritten.first(), &facts.containers) {
+    cells.push(match (&facts.error_message, facts.write_errors.first(), &facts.containers) {
         (Some(error), _, _) => text(YELLOW, clean(&format!("cannot write its local state file: {error}"))),
         (None, Some(file), _) => text(YELLOW, clean(&format!("cannot write {file}"))),
         (None, None, Engine::Unreachable { reason }) if !node.witness => {
@@ -214,7 +214,7 @@ fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
     let has_requests = recent.requests > 0;
     let cpu: u64 = service.replicas.iter().map(|replica| u64::from(replica.usage.cpu.0)).sum();
     let memory: u64 = service.replicas.iter().map(|replica| replica.usage.memory.0).sum();
-    let ready_style = if service.ready < service.wanted { YELLOW } else { PLAIN };
+    let ready_style = if service.ready < service.desired_replicas { YELLOW } else { PLAIN };
 
     vec![
         Line::from(vec![
@@ -223,7 +223,11 @@ fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
             Span::raw(service.name.service.as_str()),
         ]),
         text(style, label),
-        if service.job { Line::default() } else { text(ready_style, format!("{}/{}", service.ready, service.wanted)) },
+        if service.job {
+            Line::default()
+        } else {
+            text(ready_style, format!("{}/{}", service.ready, service.desired_replicas))
+        },
         if has_requests { text(PLAIN, rate(recent)) } else { Line::default() },
         recent.p99_us.filter(|_| has_requests).map(|p99| text(PLAIN, latency(p99))).unwrap_or_default(),
         match recent.errors {
@@ -338,9 +342,9 @@ fn rollout_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
     let from = rollout.from.map(|from| format!("{from} → ")).unwrap_or_default();
     let new = service.replicas.iter().filter(|replica| replica.revision == rollout.to && !replica.leaving);
     let ready = new.filter(|replica| replica.phase == Phase::Ready).count();
-    let desired = usize::try_from(service.wanted).unwrap_or(usize::MAX).max(1);
+    let desired = usize::try_from(service.desired_replicas).unwrap_or(usize::MAX).max(1);
     let filled = (ready * BAR_WIDTH / desired).min(BAR_WIDTH);
-    let reason = rollout.because.as_ref().map(|reason| text(YELLOW, clean(reason)));
+    let reason = rollout.reason.as_ref().map(|reason| text(YELLOW, clean(reason)));
     let reason = reason.or_else(|| service.why.as_ref().map(|diagnosis| text(PLAIN, clean(&diagnosis.cause))));
 
     cells.extend([
@@ -348,7 +352,7 @@ fn rollout_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
         Line::from(vec![
             Span::styled("■".repeat(filled), CYAN),
             Span::styled("·".repeat(BAR_WIDTH - filled), DIM),
-            Span::raw(format!(" {ready}/{}", service.wanted)),
+            Span::raw(format!(" {ready}/{}", service.desired_replicas)),
         ]),
         text(DIM, age(now.since(rollout.started))),
         reason.unwrap_or_default(),

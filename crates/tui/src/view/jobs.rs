@@ -35,7 +35,7 @@ fn result(run: &AttemptStatus, now: Timestamp) -> Line<'static> {
             let style = if result.exit_code() == Some(0) { GREEN } else { RED };
             text(style, clean(&format!("{} ago: {result}", brief_age(now.since(ended)))))
         }
-        (_, _, Some(node)) => text(CYAN, clean(&format!("running on {node} for {}", age(now.since(run.asked))))),
+        (_, _, Some(node)) => text(CYAN, clean(&format!("running on {node} for {}", age(now.since(run.requested_at))))),
         (_, _, None) => text(YELLOW, "waiting to start"),
     }
 }

@@ -89,6 +89,9 @@ pub fn snapshot_cells(snapshot: &Snapshot, now: Timestamp) -> Vec<Line<'static>>
         text(PLAIN, brief_age(now.since(snapshot.at))),
         text(PLAIN, Memory(snapshot.bytes).to_string()),
         text(DIM, origin.map(|origin| clean(&origin.cluster)).unwrap_or_default()),
-        text(if snapshot.copied.is_point_in_time() { DIM } else { YELLOW }, clean(&(snapshot.manner() + &set))),
+        text(
+            if snapshot.copied.is_point_in_time() { DIM } else { YELLOW },
+            clean(&(snapshot.describe_consistency() + &set)),
+        ),
     ]
 }

@@ -52,7 +52,7 @@ pub fn webhook() -> WebhookRow {
 fn with_webhook(webhook: WebhookRow) -> Model {
     let mut model = model(Role::Admin);
     press(&mut model, ":webhooks<enter>");
-    model.learn(ModelUpdate::Webhooks(vec![webhook]));
+    model.apply_update(ModelUpdate::Webhooks(vec![webhook]));
     model
 }
 
@@ -72,13 +72,13 @@ fn a_webhook_form_keeps_its_input_until_the_server_accepts_it() {
     assert_eq!(press(&mut model, "api<enter>"), add);
     assert_eq!(press(&mut model, "<enter>"), [], "it is sent only once");
 
-    model.learn(ModelUpdate::Saved(Err("webhook shop/api already exists".to_owned())));
+    model.apply_update(ModelUpdate::Saved(Err("webhook shop/api already exists".to_owned())));
     assert_shows(&mut model, &["Branch main", "A push redeploys a service", "Service api", "Role deployer"]);
     assert_shows(&mut model, &["webhook shop/api already exists"]);
     assert_eq!(press(&mut model, "<enter>"), add);
 
-    model.learn(ModelUpdate::Saved(Ok(())));
-    model.learn(ModelUpdate::Report(Report { title: "Created".to_owned(), lines: vec!["s3cret".to_owned()] }));
+    model.apply_update(ModelUpdate::Saved(Ok(())));
+    model.apply_update(ModelUpdate::Report(Report { title: "Created".to_owned(), lines: vec!["s3cret".to_owned()] }));
     assert_shows(&mut model, &["Created", "s3cret"]);
     assert_eq!(press(&mut model, "<esc>"), [Intent::Load(Load::Webhooks)]);
     assert_shows(&mut model, &["Webhooks 1"]);
@@ -103,7 +103,7 @@ fn a_webhook_is_edited_tested_triggered_and_removed() {
     let edited = WebhookAction::Edit(Box::new(settings("release")));
     assert_eq!(press(&mut model, "e<tab><^u>release<enter>"), infra_intent(edited));
 
-    model.learn(ModelUpdate::Saved(Ok(())));
+    model.apply_update(ModelUpdate::Saved(Ok(())));
     assert_eq!(press(&mut model, "t"), infra_intent(WebhookAction::Test));
     assert_eq!(press(&mut model, "Tn<^d>n"), []);
     assert_eq!(press(&mut model, "Ty"), infra_intent(WebhookAction::Deploy));
@@ -129,19 +129,19 @@ fn the_deliveries_of_one_webhook_are_listed_newest_first() {
         event(3, EventKind::SecretSet, None, "infra: not a push"),
         event(4, EventKind::PushFailed, None, "infra: the host is unreachable"),
     ];
-    model.learn(ModelUpdate::Deliveries("infra".to_owned(), events));
-    model.learn(ModelUpdate::Deliveries("other".to_owned(), Vec::new()));
+    model.apply_update(ModelUpdate::Deliveries("infra".to_owned(), events));
+    model.apply_update(ModelUpdate::Deliveries("other".to_owned(), Vec::new()));
     assert_shows(&mut model, &["1m failed: the host is unreachable", "1m 0123456 Anna deployed 2 services", ""]);
-    assert_eq!(model.learn(ModelUpdate::Events(vec![event(5, EventKind::Pushed, None, "infra: done")])), load);
+    assert_eq!(model.apply_update(ModelUpdate::Events(vec![event(5, EventKind::Pushed, None, "infra: done")])), load);
 }
 
 fn with_backups() -> Model {
     let mut model = model(Role::Deployer);
     assert_eq!(press(&mut model, ":backups<enter>"), [Intent::Load(Load::Backups)]);
     let mut failed = backups("shop/queue", "n1", "shop/worker", 1);
-    failed.backup.record.failure = Some(BackupFailure { at: seconds_ago(5), why: "the disk is full".to_owned() });
+    failed.backup.record.failure = Some(BackupFailure { at: seconds_ago(5), reason: "the disk is full".to_owned() });
     let volumes = vec![backups("blog/pages", "n2", "blog/front", 0), backups("shop/data", "n1", "shop/api", 3), failed];
-    model.learn(ModelUpdate::Backups(listing(volumes)));
+    model.apply_update(ModelUpdate::Backups(listing(volumes)));
     model
 }
 
@@ -163,12 +163,14 @@ fn backups_are_listed_by_node_and_volume() {
     );
 
     let findings = vec![finding(BACKUP_OVERDUE, "the last backup is overdue")];
-    model.learn(ModelUpdate::Health(Some(Health { findings, checks: Vec::new() })));
-    model
-        .learn(ModelUpdate::Backups(BackupListing { errors: vec!["n3: timed out".to_owned()], ..listing(Vec::new()) }));
+    model.apply_update(ModelUpdate::Health(Some(Health { findings, checks: Vec::new() })));
+    model.apply_update(ModelUpdate::Backups(BackupListing {
+        errors: vec!["n3: timed out".to_owned()],
+        ..listing(Vec::new())
+    }));
     assert_shows(&mut model, &["the repository cannot be read: n3: timed out", "the last backup is overdue"]);
 
-    model.learn(ModelUpdate::Backups(BackupListing::default()));
+    model.apply_update(ModelUpdate::Backups(BackupListing::default()));
     assert_shows(&mut model, &["Backups are not configured. Add `[backup]` to cluster.toml."]);
 }
 
@@ -198,9 +200,9 @@ fn a_backup_shows_its_progress_and_keeps_its_first_error() {
     let started = [Intent::Backup(BackupAction::Create(None)), Intent::Load(Load::Backups)];
     assert_eq!(press(&mut model, ":backup<enter>y"), started);
 
-    model.learn(ModelUpdate::Step(OperationStep::Failed("shop/queue: the disk is full".to_owned())));
+    model.apply_update(ModelUpdate::Step(OperationStep::Failed("shop/queue: the disk is full".to_owned())));
     for done in [10 << 20, 20 << 20] {
-        model.learn(ModelUpdate::Step(OperationStep::Progress {
+        model.apply_update(ModelUpdate::Step(OperationStep::Progress {
             volume: "shop/data".to_owned(),
             done,
             total: 40 << 20,
@@ -220,11 +222,11 @@ fn a_backup_shows_its_progress_and_keeps_its_first_error() {
     press(&mut model, "B");
     assert_shows(&mut model, &["Backup of all volumes is still running"]);
     for number in 0..100 {
-        model.learn(ModelUpdate::Step(OperationStep::Done(format!("volume {number}"))));
+        model.apply_update(ModelUpdate::Step(OperationStep::Done(format!("volume {number}"))));
     }
 
     press(&mut model, ":nodes<enter>");
-    assert_eq!(model.learn(ModelUpdate::OperationEnded(None)), []);
+    assert_eq!(model.apply_update(ModelUpdate::OperationEnded(None)), []);
     assert_shows(&mut model, &["Backup of all volumes failed with 1 error: shop/queue: the disk is full"]);
 }
 
@@ -233,7 +235,7 @@ fn an_interrupted_restore_is_not_reported_as_finished() {
     let mut model = with_backups();
     assert_eq!(press(&mut model, "jRy"), [Intent::Backup(BackupAction::Restore(name("shop/api"), None))]);
     let ended = ModelUpdate::OperationEnded(Some("the connection was lost".to_owned()));
-    assert_eq!(model.learn(ended), [Intent::Load(Load::Backups)]);
+    assert_eq!(model.apply_update(ended), [Intent::Load(Load::Backups)]);
     assert_shows(&mut model, &["Restore of shop/api has an unknown result: the connection was lost"]);
 }
 
@@ -241,7 +243,7 @@ fn an_interrupted_restore_is_not_reported_as_finished() {
 fn a_failing_backup_is_on_the_main_screen_and_its_evidence_is_in_the_findings() {
     let mut model = model(Role::Viewer);
     let findings = vec![finding(BACKUP_FAILED, "backups of shop/data fail")];
-    model.learn(ModelUpdate::Health(Some(Health { findings, checks: Vec::new() })));
+    model.apply_update(ModelUpdate::Health(Some(Health { findings, checks: Vec::new() })));
     assert_shows(&mut model, &["warning backups of shop/data fail", "Services 4"]);
     press(&mut model, ":findings<enter><enter>");
     assert_shows(
@@ -256,7 +258,7 @@ fn a_job_is_run_and_stopped() {
     assert_eq!(press(&mut model, ":jobs<enter>"), [Intent::Load(Load::Jobs)]);
     let mut not_a_job = job("shop/api", Some(0));
     not_a_job.job = false;
-    model.learn(ModelUpdate::Jobs(vec![not_a_job, job("shop/export", Some(3)), job("shop/report", None)]));
+    model.apply_update(ModelUpdate::Jobs(vec![not_a_job, job("shop/export", Some(3)), job("shop/report", None)]));
 
     assert_shows(
         &mut model,
@@ -282,11 +284,11 @@ fn a_job_is_run_and_stopped() {
 fn opening_a_volume_shows_its_backups() {
     let mut model = model(Role::Deployer);
     assert_eq!(press(&mut model, ":volumes<enter>"), [Intent::Load(Load::Volumes)]);
-    model.learn(ModelUpdate::Volumes(vec![volume("shop/data", "n1", "shop/api")]));
+    model.apply_update(ModelUpdate::Volumes(vec![volume("shop/data", "n1", "shop/api")]));
     assert_shows(&mut model, &["shop/data n1 ready 1d api"]);
     assert_shows(&mut model, &["Docker volume orca-shop.data on n1"]);
     assert_eq!(press(&mut model, "<enter>"), [Intent::Load(Load::Backups)]);
-    model.learn(ModelUpdate::Backups(listing(vec![backups("shop/data", "n1", "shop/api", 1)])));
+    model.apply_update(ModelUpdate::Backups(listing(vec![backups("shop/data", "n1", "shop/api", 1)])));
     assert_shows(&mut model, &["00000001 1h 40Mi copied at a single point in time"]);
     assert_eq!(press(&mut model, "vy"), [Intent::Backup(BackupAction::Drill(Some(name("shop/api"))))]);
 }
@@ -304,8 +306,8 @@ fn a_drain_warns_about_services_that_volumes_keep_on_the_node() {
     assert_eq!(press(&mut model, ":undrain n<tab><enter>y"), node_change("n1", Availability::Serve));
 
     let mut nodes = shop().nodes;
-    nodes[1].keeps = vec![name("shop/api")];
-    model.learn(ModelUpdate::Nodes(nodes.clone()));
+    nodes[1].pinned_services = vec![name("shop/api")];
+    model.apply_update(ModelUpdate::Nodes(nodes.clone()));
     assert_eq!(press(&mut model, ":nodes<enter>jD"), []);
     assert_shows(
         &mut model,
@@ -313,8 +315,8 @@ fn a_drain_warns_about_services_that_volumes_keep_on_the_node() {
     );
     assert_eq!(press(&mut model, "y"), node_change("n2", Availability::Drain));
 
-    nodes[1].duty = Availability::Drain;
-    model.learn(ModelUpdate::Nodes(nodes));
+    nodes[1].availability = Availability::Drain;
+    model.apply_update(ModelUpdate::Nodes(nodes));
     assert_shows(&mut model, &["why volumes keep these services on it: shop/api", "fix orca drain n2 --move-volumes"]);
 }
 
@@ -325,10 +327,10 @@ fn charts_share_one_hour_and_are_refreshed_with_each_sample() {
     let load = Intent::Load(Load::Metrics(subject.clone()));
     assert_eq!(press(&mut model, "jc"), std::slice::from_ref(&load));
 
-    model.learn(ModelUpdate::Metrics(subject, history(180)));
+    model.apply_update(ModelUpdate::Metrics(subject, history(180)));
     // Responses for a view that was closed are ignored.
-    model.learn(ModelUpdate::Metrics(MetricSubject::Cluster, history(1)));
-    model.learn(ModelUpdate::Refused(Load::Metrics(MetricSubject::Cluster), "denied".to_owned()));
+    model.apply_update(ModelUpdate::Metrics(MetricSubject::Cluster, history(1)));
+    model.apply_update(ModelUpdate::Refused(Load::Metrics(MetricSubject::Cluster), "denied".to_owned()));
 
     // Half an hour of samples fills half of the 118 columns.
     let full = "█".repeat(59);
@@ -350,7 +352,7 @@ fn charts_share_one_hour_and_are_refreshed_with_each_sample() {
     assert_eq!(press(&mut model, ":nodes<enter>c"), [node]);
     assert_eq!(press(&mut model, ":charts<enter>"), [Intent::Load(Load::Metrics(MetricSubject::Cluster))]);
 
-    model.learn(ModelUpdate::Refused(Load::Metrics(MetricSubject::Cluster), "denied".to_owned()));
+    model.apply_update(ModelUpdate::Refused(Load::Metrics(MetricSubject::Cluster), "denied".to_owned()));
     assert_shows(&mut model, &["Last hour of the cluster", "denied"]);
 }
 
@@ -365,11 +367,11 @@ fn no_key_reaches_the_old_cluster_during_a_context_switch() {
     assert!(rows(&mut model)[0].starts_with("main (staging) 3 nodes"));
     assert_eq!(press(&mut model, ":context prod<enter>ry<^d>y"), [Intent::SwitchContext("prod".to_owned())]);
 
-    model.learn(ModelUpdate::SwitchFailed("there is no context `prod`".to_owned()));
+    model.apply_update(ModelUpdate::SwitchFailed("there is no context `prod`".to_owned()));
     assert_shows(&mut model, &["there is no context `prod`"]);
     assert_eq!(press(&mut model, ":ctx<enter>"), [Intent::Load(Load::Contexts)]);
 
-    model.learn(ModelUpdate::Contexts(vec![context_row("production"), context_row("staging")]));
+    model.apply_update(ModelUpdate::Contexts(vec![context_row("production"), context_row("staging")]));
     assert_shows(&mut model, &["production 10.0.0.1:6880", "● staging 10.0.0.1:6880"]);
     assert_eq!(press(&mut model, "<enter>"), [Intent::SwitchContext("production".to_owned())]);
 }
@@ -386,10 +388,14 @@ fn the_toml_page_suggests_a_directory() {
 fn no_terminal_is_too_small_for_these_views() {
     let mut model = with_backups();
     press(&mut model, "By");
-    model.learn(ModelUpdate::Step(OperationStep::Progress { volume: "shop/data".to_owned(), done: 9, total: 3 }));
+    model.apply_update(ModelUpdate::Step(OperationStep::Progress {
+        volume: "shop/data".to_owned(),
+        done: 9,
+        total: 3,
+    }));
     for keys in ["", "j<enter>", ":charts<enter>", ":webhooks<enter>a日本語<tab><tab> <tab><tab><tab><tab>"] {
         press(&mut model, keys);
-        model.learn(ModelUpdate::Metrics(MetricSubject::Cluster, history(400)));
+        model.apply_update(ModelUpdate::Metrics(MetricSubject::Cluster, history(400)));
         for (width, height) in [1, 2, 13, 14, 61].into_iter().flat_map(|w| [1, 2, 3, 4, 8, 16, 24].map(|h| (w, h))) {
             assert_eq!(render(&mut model, width, height).lines().count(), usize::from(height));
         }

@@ -47,12 +47,12 @@ pub fn replica(id: u64, node: u64, revision: u64, phase: Phase) -> ReplicaStatus
         restarts: 0,
         failures: 0,
         last_exit: None,
-        trouble: None,
+        current_error: None,
         usage: ReplicaUsage { memory: Memory(48 << 20), cpu: Cpu(120) },
         in_flight: InFlight::default(),
         pulled: None,
         pulling: None,
-        unasked: None,
+        registry_error: None,
         ready_after_ms: None,
         once: false,
     }
@@ -69,7 +69,7 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         revision: Revision(revision),
         digest: None,
         strategy: Strategy::Rolling,
-        wanted: u32::try_from(replicas.len()).unwrap(),
+        desired_replicas: u32::try_from(replicas.len()).unwrap(),
         ready: u32::try_from(ready).unwrap(),
         replicas,
         routes: Vec::new(),
@@ -99,15 +99,15 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         address: format!("10.0.0.{id}:6880"),
         role: NodeRole::Server,
         witness: false,
-        duty: Availability::Serve,
+        availability: Availability::Serve,
         votes: true,
-        leads: id == 1,
+        is_leader: id == 1,
         condition,
         restarting: false,
         cut_off: false,
-        last_heard: Some(seconds_ago(if condition == NodeCondition::Alive { 0 } else { 12 })),
+        last_contact_at: Some(seconds_ago(if condition == NodeCondition::Alive { 0 } else { 12 })),
         replicas: 4,
-        keeps: Vec::new(),
+        pinned_services: Vec::new(),
         assigned_gpus: BTreeMap::new(),
         cluster_version: Default::default(),
         paths: Default::default(),
@@ -159,7 +159,7 @@ pub fn shop() -> Box<Status> {
         failure: None,
         gap_ms: None,
         was_ready: false,
-        tally: TrafficBaseline::default(),
+        proxy_counters: TrafficBaseline::default(),
     });
 
     let mut crashing = replica(9, 1, 2, Phase::BackOff);
@@ -175,7 +175,7 @@ pub fn shop() -> Box<Status> {
         out_of_memory: false,
         after_ms: 300,
         last_lines: vec!["no DATABASE_URL".to_owned()],
-        ending: ExitReason::Own,
+        end_reason: ExitReason::Own,
     });
 
     let mut worker = service("shop/worker", "myorg/worker:2", 2, vec![crashing]);
@@ -193,14 +193,14 @@ pub fn shop() -> Box<Status> {
     let starting = replica(6, 3, 2, Phase::Starting);
     let mut web = service("shop/web", "./web.wasm", 2, vec![old, replica(5, 1, 2, Phase::Ready), starting]);
     web.state = ServiceState::Updating;
-    web.wanted = 2;
+    web.desired_replicas = 2;
 
     web.rollout = Some(RolloutStatus {
         to: Revision(2),
         from: Some(Revision(1)),
         started: seconds_ago(4),
         back: false,
-        because: None,
+        reason: None,
         ready_timeout_secs: 120,
     });
 

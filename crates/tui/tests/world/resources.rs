@@ -22,7 +22,7 @@ pub fn job(name: &str, code: Option<i64>) -> ServiceAttempts {
         purpose: AttemptPurpose::Job { due: None },
         revision: Revision(1),
         tries: 1,
-        asked: seconds_ago(90),
+        requested_at: seconds_ago(90),
         attached: false,
         omitted_volumes: Vec::new(),
         replica: Some(ReplicaId(70)),
@@ -77,7 +77,7 @@ fn snapshot(volume: &str, hours_ago: u64) -> Snapshot {
         added: 1 << 20,
         resized: Vec::new(),
         copied: CopyConsistency::Frozen,
-        why: None,
+        reason: None,
         origin: None,
     }
 }

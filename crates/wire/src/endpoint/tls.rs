@@ -182,7 +182,7 @@ impl ServerVerifier {
         }
 
         let is_expected = match (&found.peer, self.expected) {
-            (Peer::Node { .. }, ExpectedPeer::Anyone) => true,
+            (Peer::Node { .. }, ExpectedPeer::AnyNode) => true,
             (Peer::Node { raft, .. }, ExpectedPeer::Control) => raft.is_some(),
             (Peer::Node { node, .. }, ExpectedPeer::Node(expected)) => *node == expected,
             (Peer::Node { raft, .. }, ExpectedPeer::Raft(expected)) => *raft == Some(expected),

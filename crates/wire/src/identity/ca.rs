@@ -29,7 +29,7 @@ pub const NODE_CERTIFICATE_LIFE: Duration = Duration::from_secs(7 * 24 * 60 * 60
 const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, thiserror::Error)]
-pub enum AuthorityError {
+pub enum CertificateAuthorityError {
     #[error("the certificate request cannot be read or its signature is invalid")]
     Request(#[source] rcgen::Error),
     #[error("the key in the certificate request is not an ECDSA P-256 key")]
@@ -60,16 +60,16 @@ impl fmt::Debug for ServerCertificate {
 }
 
 /// The cluster's certificate authority, with its private key.
-pub struct Authority {
+pub struct CertificateAuthority {
     cluster: ClusterId,
     certificate: CertificateDer<'static>,
     fingerprint: Fingerprint,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Generates a key and a self-signed CA certificate.
-    pub fn create(cluster: ClusterId, now: Timestamp) -> Authority {
+    pub fn create(cluster: ClusterId, now: Timestamp) -> CertificateAuthority {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the operating system gives random bytes");
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -85,28 +85,28 @@ impl Authority {
         let certificate = params.self_signed(&key).expect("a certificate of fixed form can be written");
         let certificate = certificate.der().clone();
         let key = Zeroizing::new(key.serialize_der());
-        Authority::open(&certificate, &key).expect("a newly generated CA is valid")
+        CertificateAuthority::open(&certificate, &key).expect("a newly generated CA is valid")
     }
 
-    /// Restores a CA from the results of [`certificate`](Authority::certificate) and [`key`](Authority::key).
-    pub fn open(certificate: &[u8], key: &[u8]) -> Result<Authority, AuthorityError> {
+    /// Restores a CA from the results of [`certificate`](CertificateAuthority::certificate) and [`key`](CertificateAuthority::key).
+    pub fn open(certificate: &[u8], key: &[u8]) -> Result<CertificateAuthority, CertificateAuthorityError> {
         let certificate = CertificateDer::from(certificate.to_vec());
         let cluster = uris(&certificate)
             .and_then(|uris| match uris.as_slice() {
                 [only] => only.strip_prefix("spiffe://")?.parse().ok(),
                 _ => None,
             })
-            .ok_or(AuthorityError::Corrupt)?;
+            .ok_or(CertificateAuthorityError::Corrupt)?;
 
-        let fingerprint = fingerprint(&certificate).ok_or(AuthorityError::Corrupt)?;
+        let fingerprint = fingerprint(&certificate).ok_or(CertificateAuthorityError::Corrupt)?;
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(key), &PKCS_ECDSA_P256_SHA256)
-            .map_err(|_| AuthorityError::Corrupt)?;
+            .map_err(|_| CertificateAuthorityError::Corrupt)?;
         if fingerprint != fingerprint_of_key(&key) {
-            return Err(AuthorityError::Mismatch);
+            return Err(CertificateAuthorityError::Mismatch);
         }
 
-        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(|_| AuthorityError::Corrupt)?;
-        Ok(Authority { cluster, certificate, fingerprint, issuer })
+        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(|_| CertificateAuthorityError::Corrupt)?;
+        Ok(CertificateAuthority { cluster, certificate, fingerprint, issuer })
     }
 
     pub fn cluster(&self) -> ClusterId {
@@ -133,7 +133,7 @@ impl Authority {
         node: NodeId,
         raft: Option<u64>,
         now: Timestamp,
-    ) -> Result<Issued, AuthorityError> {
+    ) -> Result<Issued, CertificateAuthorityError> {
         let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         self.issue(request, &Peer::Node { node, raft }, &usages, NODE_CERTIFICATE_LIFE, now)
     }
@@ -145,7 +145,7 @@ impl Authority {
         token: TokenId,
         lifetime: Duration,
         now: Timestamp,
-    ) -> Result<Issued, AuthorityError> {
+    ) -> Result<Issued, CertificateAuthorityError> {
         self.issue(request, &Peer::User { token }, &[ExtendedKeyUsagePurpose::ClientAuth], lifetime, now)
     }
 
@@ -168,17 +168,18 @@ impl Authority {
         usages: &[ExtendedKeyUsagePurpose],
         lifetime: Duration,
         now: Timestamp,
-    ) -> Result<Issued, AuthorityError> {
+    ) -> Result<Issued, CertificateAuthorityError> {
         // Parsing verifies the signature, which proves that the sender holds the private key.
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))
-            .map_err(AuthorityError::Request)?;
+            .map_err(CertificateAuthorityError::Request)?;
         if *request.public_key.algorithm() != PKCS_ECDSA_P256_SHA256 {
-            return Err(AuthorityError::KeyAlgorithm);
+            return Err(CertificateAuthorityError::KeyAlgorithm);
         }
 
         let names = peer.uris(self.cluster).into_iter().map(uri).collect();
         let params = leaf_params(&peer.to_string(), names, usages, lifetime, now);
-        let certificate = params.signed_by(&request.public_key, &self.issuer).map_err(AuthorityError::Request)?;
+        let certificate =
+            params.signed_by(&request.public_key, &self.issuer).map_err(CertificateAuthorityError::Request)?;
         Ok(Issued {
             certificate: Opaque(certificate.der().to_vec()),
             authorities: vec![Opaque(self.certificate.to_vec())],
@@ -186,7 +187,7 @@ impl Authority {
     }
 }
 
-impl fmt::Debug for Authority {
+impl fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Authority")
             .field("cluster", &self.cluster)

@@ -46,13 +46,17 @@ pub struct Attach {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ToAgent {
-    Goal(Box<DesiredState>),
+    #[serde(rename = "goal")]
+    DesiredState(Box<DesiredState>),
     /// A delta against the previous desired state on this stream.
-    GoalChanges(Box<DesiredStateDelta>),
+    #[serde(rename = "goal_changes")]
+    DesiredStateDelta(Box<DesiredStateDelta>),
     /// This server is now the leader and needs reports. The first report must be complete.
-    Leads,
+    #[serde(rename = "leads")]
+    BecameLeader,
     /// This server is no longer the leader, and needs only heartbeats.
-    Follows,
+    #[serde(rename = "follows")]
+    BecameFollower,
     /// All servers, by node, with the `host:port` at which each is reached.
     Servers(BTreeMap<NodeId, String>),
 }
@@ -65,7 +69,8 @@ pub enum FromAgent {
     /// A delta against the previous report on this stream.
     Changes(Box<ReportDelta>),
     /// A heartbeat. If this server becomes the leader, it knows that the node was reachable.
-    Here,
+    #[serde(rename = "here")]
+    Heartbeat,
 }
 
 /// A request from an agent to a server. Each has its own stream.
@@ -111,7 +116,10 @@ pub enum Renewed {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Blob {
-    Here { size: u64 },
+    #[serde(rename = "here")]
+    Found {
+        size: u64,
+    },
     Missing,
 }
 
@@ -133,7 +141,8 @@ pub enum AgentRpc {
     /// stream of [`AttachOutput`]s.
     Attach { replica: ReplicaId, resume_at: Option<u64> },
     /// Enables or disables eBPF load balancing on the node. The response is a [`DataPlaneSwitched`].
-    TurnDataPlane { on: bool },
+    #[serde(rename = "turn_data_plane")]
+    SetDataPlane { on: bool },
     /// The response is a stream of [`BackupStep`](super::backup::BackupStep)s.
     Backup(Box<BackupRpc>),
     /// This node's part in a volume move.
@@ -162,24 +171,35 @@ pub struct LogsRpc {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PastLogs {
-    Here(BTreeSet<ReplicaId>),
-    Failed { failed: String },
+    #[serde(rename = "here")]
+    Found(BTreeSet<ReplicaId>),
+    Failed {
+        failed: String,
+    },
 }
 
 /// The requested names that resolve to an image on the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Images {
-    Here(BTreeMap<String, LocalImage>),
-    Failed { failed: String },
+    #[serde(rename = "here")]
+    Found(BTreeMap<String, LocalImage>),
+    Failed {
+        failed: String,
+    },
 }
 
 /// The response to [`AgentRpc::SetDataPlane`]. It describes how the node now serves its exposed ports, if it has any.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DataPlaneSwitched {
-    Done { how: Option<String> },
-    Failed { failed: String },
+    Done {
+        #[serde(rename = "how")]
+        description: Option<String>,
+    },
+    Failed {
+        failed: String,
+    },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -150,7 +150,8 @@ pub enum BackupStep {
         done: u64,
         of: u64,
     },
-    Made(Snapshot),
+    #[serde(rename = "made")]
+    Created(Snapshot),
     #[cfg_attr(feature = "openapi", schemars(skip))]
     Listed(Vec<Snapshot>),
     Staged(Snapshot),
@@ -168,15 +169,18 @@ pub enum BackupStep {
     },
     Failed {
         volume: Option<VolumeName>,
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
     /// The cluster's own state is backed up.
-    StateMade(StateBackup),
+    #[serde(rename = "state_made")]
+    StateCreated(StateBackup),
     /// The state backups. This follows [`BackupStep::Listed`] if there are any.
     #[cfg_attr(feature = "openapi", schemars(skip))]
     StatesListed(Vec<StateBackup>),
     StateFailed {
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
     StateDrilled(Drill),
 }
@@ -193,5 +197,6 @@ pub struct BackupList {
     pub states: Vec<StateBackups>,
     /// One message for each place where a repository could not be read, with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unread: Vec<String>,
+    #[serde(rename = "unread")]
+    pub read_errors: Vec<String>,
 }

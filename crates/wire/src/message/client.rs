@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use orca_model::command::put::PutOutcome;
 use orca_model::diagnosis::Diagnosis;
-use orca_model::diagnosis::answer::{Answer, Claim};
+use orca_model::diagnosis::ask::{AskResult, Claim};
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::HealthCheck;
 use orca_model::event::Event;
@@ -29,7 +29,7 @@ use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::pull_request::PreviewRules;
 use orca_model::webhook::repo::{Branch, Repo};
 use orca_model::webhook::settings::WebhookSettings;
-use orca_model::webhook::{Handled, PushOutcome, WebhookTarget};
+use orca_model::webhook::{PushOutcome, PushResult, WebhookTarget};
 use serde::{Deserialize, Serialize};
 
 use super::agent::Size;
@@ -193,9 +193,11 @@ pub enum Request {
         expires: Timestamp,
     },
     /// Sets whether a node, given by name or ID, accepts replicas, is drained, or is drained and then removed.
-    SetNodeDuty {
+    #[serde(rename = "set_node_duty")]
+    SetNodeAvailability {
         node: String,
-        duty: Availability,
+        #[serde(rename = "duty")]
+        availability: Availability,
     },
     /// The moves that would even out the nodes' load.
     PlanRebalance,
@@ -206,7 +208,8 @@ pub enum Request {
     /// The progress of the last rebalance.
     Moves,
     /// Enables or disables eBPF load balancing of exposed ports on a node. The setting persists until it is changed.
-    TurnDataPlane {
+    #[serde(rename = "turn_data_plane")]
+    SetDataPlane {
         node: String,
         on: bool,
     },
@@ -311,7 +314,7 @@ impl Request {
     }
 
     /// Whether the response is a stream that stays open while the client is connected.
-    pub fn is_lasting(&self) -> bool {
+    pub fn is_streaming(&self) -> bool {
         matches!(self.effect(), Effect::Streams | Effect::Runs)
     }
 
@@ -380,10 +383,10 @@ impl Request {
             | Request::RevokeToken { .. }
             | Request::Join(_)
             | Request::CreateJoinToken { .. }
-            | Request::SetNodeDuty { .. }
+            | Request::SetNodeAvailability { .. }
             | Request::Rebalance { .. }
             | Request::Volume(VolumeRequest::Remove(_) | VolumeRequest::Rename { .. })
-            | Request::TurnDataPlane { .. }
+            | Request::SetDataPlane { .. }
             | Request::RemoveNode { .. }
             | Request::AddWebhook(_)
             | Request::EditWebhook { .. }
@@ -437,7 +440,7 @@ pub struct Deploy {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PreviewRequest {
     #[serde(flatten)]
-    pub wish: PreviewParams,
+    pub params: PreviewParams,
     /// Values for the preview alone. Their names have no scope.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SetSecret>,
@@ -615,7 +618,8 @@ pub enum Response {
         revision: Revision,
     },
     /// The number of the requested attempt.
-    Asked {
+    #[serde(rename = "asked")]
+    AttemptRequested {
         generation: Generation,
         attempt: u64,
     },
@@ -657,7 +661,8 @@ pub enum Response {
     },
     /// A description of how the node now serves exposed ports.
     DataPlane {
-        how: Option<String>,
+        #[serde(rename = "how")]
+        description: Option<String>,
     },
     Secrets {
         secrets: Vec<SecretInfo>,
@@ -740,14 +745,16 @@ pub enum Response {
         /// The latest commit of the branch; null if the webhook reads no repository.
         commit: Option<Commit>,
         /// One line for each change that a push would apply, and for each problem that would block it.
-        would: Vec<String>,
+        #[serde(rename = "would")]
+        planned_changes: Vec<String>,
     },
     Spec {
         service: ServiceName,
         revision: Revision,
         spec: Box<Service>,
     },
-    Answered(Box<Answered>),
+    #[serde(rename = "answered")]
+    AskResponse(Box<AskResponse>),
     Generated(Generated),
     Backups(Box<BackupList>),
     #[cfg_attr(feature = "openapi", schemars(skip))]
@@ -794,18 +801,19 @@ pub struct Ask {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Conversation {
-    pub answer: Answer,
+    pub answer: AskResult,
     /// Pairs of a question and the model's reply, oldest first.
     pub turns: Vec<(String, String)>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Answered"))]
-pub struct Answered {
-    pub answer: Answer,
+pub struct AskResponse {
+    pub answer: AskResult,
     /// The language model's explanation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub prose: Option<Prose>,
+    #[serde(rename = "prose")]
+    pub explanation: Option<ModelExplanation>,
     /// Why the configured language model gave no explanation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model_failed: Option<String>,
@@ -813,7 +821,7 @@ pub struct Answered {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Prose"))]
-pub struct Prose {
+pub struct ModelExplanation {
     pub model: String,
     pub claims: Vec<Claim>,
 }
@@ -823,7 +831,8 @@ pub struct Prose {
 #[serde(deny_unknown_fields)]
 pub struct Generate {
     /// A natural-language description of the services.
-    pub wanted: String,
+    #[serde(rename = "wanted")]
+    pub description: String,
     /// The project to generate the file for.
     pub project: Label,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -858,13 +867,16 @@ pub struct Progress {
     /// The removed services. Present if the message contains only changes, in which case other omitted services are
     /// unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gone: Option<Vec<ServiceName>>,
+    #[serde(rename = "gone")]
+    pub removed: Option<Vec<ServiceName>>,
 }
 
 impl Progress {
     /// Merges this message into the previous complete status, and returns the new complete status.
     pub fn after(self, previous: Option<Progress>) -> Progress {
-        let (Some(removed), Some(previous)) = (&self.gone, previous) else { return Progress { gone: None, ..self } };
+        let (Some(removed), Some(previous)) = (&self.removed, previous) else {
+            return Progress { removed: None, ..self };
+        };
 
         let mut changed: BTreeMap<ServiceName, ServiceStatus> =
             self.services.into_iter().map(|service| (service.name.clone(), service)).collect();
@@ -872,7 +884,7 @@ impl Progress {
         let mut services: Vec<ServiceStatus> =
             remaining.map(|service| changed.remove(&service.name).unwrap_or(service)).collect();
         services.extend(changed.into_values());
-        Progress { services, gone: None, ..self }
+        Progress { services, removed: None, ..self }
     }
 }
 
@@ -940,20 +952,20 @@ pub struct WebhookInfo {
     pub by: String,
     /// Whether a push is being deployed, or is waiting for the repository to become readable.
     pub busy: bool,
-    pub last: Option<Handled>,
+    pub last: Option<PushResult>,
 }
 
 impl WebhookInfo {
     /// Whether a push is being deployed and has no result yet. A push that waits for an unreadable repository does not
     /// count.
-    pub fn is_underway(&self) -> bool {
+    pub fn is_deploying(&self) -> bool {
         let is_repository_unreadable = matches!(self.target, WebhookTarget::Infra { .. })
             && self.last.as_ref().is_some_and(|last| last.ending == PushOutcome::Failed && last.commit.is_none());
         self.busy && !is_repository_unreadable
     }
 
     /// A description of the effect of a push to the repository.
-    pub fn does(&self) -> String {
+    pub fn describe_action(&self) -> String {
         match &self.target {
             WebhookTarget::Infra { path: None } => "deploys its projects".to_owned(),
             WebhookTarget::Infra { path: Some(path) } => format!("deploys the projects in {path}"),
@@ -996,7 +1008,7 @@ pub(super) mod tests {
             revision: Revision(1),
             digest: None,
             strategy: Strategy::Rolling,
-            wanted: 1,
+            desired_replicas: 1,
             ready,
             replicas: Vec::new(),
             routes: Vec::new(),
@@ -1021,7 +1033,7 @@ pub(super) mod tests {
             at: Timestamp(1),
             services: services.iter().map(|(name, ready)| service(name, *ready)).collect(),
             events: Vec::new(),
-            gone: gone.map(|gone| gone.iter().map(|name| name.parse().unwrap()).collect()),
+            removed: gone.map(|gone| gone.iter().map(|name| name.parse().unwrap()).collect()),
         }
     }
 

@@ -68,8 +68,8 @@ impl Downgrade for Progress {
 impl Downgrade for Event {
     fn downgrade_to_v1(&mut self) {
         self.kind = match self.kind {
-            EventKind::BackupWarning => EventKind::BackupMade,
-            EventKind::ClusterRecovered => EventKind::ClusterFounded,
+            EventKind::BackupWarning => EventKind::BackupCreated,
+            EventKind::ClusterRecovered => EventKind::ClusterBootstrapped,
             EventKind::Rebalanced
             | EventKind::VolumePinned
             | EventKind::VolumeAdopted
@@ -93,24 +93,31 @@ impl Downgrade for ServiceStatus {
         // The diagnosis names the volume.
         self.waiting.retain(|waiting| !matches!(waiting, Waiting::ForVolume { .. } | Waiting::ForImageCopy { .. }));
         for waiting in &mut self.waiting {
-            if let Waiting::ForReady { trouble: Some(trouble), .. } = waiting {
-                trouble.downgrade_to_v1();
-            } else if let Waiting::ForRoom { refused } = waiting {
+            if let Waiting::ForReady { current_error: Some(current_error), .. } = waiting {
+                current_error.downgrade_to_v1();
+            } else if let Waiting::ForCapacity { refused } = waiting {
                 refused.values_mut().for_each(Downgrade::downgrade_to_v1);
             }
         }
 
-        self.replicas.iter_mut().filter_map(|replica| replica.trouble.as_mut()).for_each(Downgrade::downgrade_to_v1);
+        self.replicas
+            .iter_mut()
+            .filter_map(|replica| replica.current_error.as_mut())
+            .for_each(Downgrade::downgrade_to_v1);
         self.why.iter_mut().for_each(Downgrade::downgrade_to_v1);
     }
 }
 
 impl Downgrade for NodeRejection {
     fn downgrade_to_v1(&mut self) {
-        if let NodeRejection::Architecture { wanted, has } = self {
-            *self = NodeRejection::Label { key: "arch".to_owned(), wanted: wanted.clone(), has: Some(has.clone()) };
+        if let NodeRejection::Architecture { required: desired_replicas, has } = self {
+            *self = NodeRejection::Label {
+                key: "arch".to_owned(),
+                required: desired_replicas.clone(),
+                has: Some(has.clone()),
+            };
         } else if let NodeRejection::Gpu(shortage) = self {
-            *self = NodeRejection::Label { key: "gpu".to_owned(), wanted: shortage.wanted.to_string(), has: None };
+            *self = NodeRejection::Label { key: "gpu".to_owned(), required: shortage.required.to_string(), has: None };
         }
     }
 }
@@ -128,7 +135,7 @@ impl Downgrade for Diagnosis {
         self.code = match self.code {
             Code::VolumeMissing => Code::VolumeElsewhere,
             Code::LinkBlocked | Code::DnsFailing | Code::CallDenied => Code::Disconnected,
-            Code::AutoscaleLimited => Code::NoRoom,
+            Code::AutoscaleLimited => Code::NoCapacity,
             Code::CpuThrottled => Code::Late,
             Code::RequestsRejected => Code::Errors,
             other => other,
@@ -164,7 +171,8 @@ mod tests {
         let at = Timestamp(1);
         let mut web = service("shop/web", 1);
         web.waiting = vec![Waiting::ForMinHealthy { revision: web.revision, until: at }];
-        let progress = Progress { generation: Generation(1), at, services: vec![web], events: Vec::new(), gone: None };
+        let progress =
+            Progress { generation: Generation(1), at, services: vec![web], events: Vec::new(), removed: None };
 
         assert_eq!(progress.clone().for_client(ClusterVersion::V3), progress);
         assert_eq!(progress.for_client(ClusterVersion::V2).services[0].waiting, []);
@@ -174,11 +182,11 @@ mod tests {
     fn newer_variants_are_replaced_only_for_a_version_1_client_and_texts_are_kept() {
         let at = Timestamp(1);
         let cause = Cause::VolumeMissing { location: Location::Docker("data".to_owned()) };
-        let trouble = Some(ReplicaError { at, cause, retry_at: None });
+        let current_error = Some(ReplicaError { at, cause, retry_at: None });
         let mut db = service("shop/db", 0);
         db.waiting = vec![
             Waiting::ForVolume { volume: "shop/data".parse().unwrap() },
-            Waiting::ForReady { replica: ReplicaId(1), since: at, trouble },
+            Waiting::ForReady { replica: ReplicaId(1), since: at, current_error },
         ];
 
         let cause = "its volume is gone".to_owned();
@@ -188,12 +196,15 @@ mod tests {
             .map(|kind| event(kind, at))
             .to_vec();
         let response = Response::Why { diagnosis: db.why.clone(), service: Box::new(db.clone()), checks: Vec::new() };
-        let progress = Progress { generation: Generation(1), at, services: vec![db], events, gone: None };
+        let progress = Progress { generation: Generation(1), at, services: vec![db], events, removed: None };
         assert_eq!(progress.clone().for_client(ClusterVersion::V2), progress);
 
         let old = progress.for_client(ClusterVersion::V1);
         let kinds: Vec<EventKind> = old.events.iter().map(|event| event.kind).collect();
-        assert_eq!(kinds, [EventKind::Refused, EventKind::BackupMade, EventKind::SettingsChanged, EventKind::Deployed]);
+        assert_eq!(
+            kinds,
+            [EventKind::Refused, EventKind::BackupCreated, EventKind::SettingsChanged, EventKind::Deployed]
+        );
 
         for json in [serde_json::to_string(&old), serde_json::to_string(&response.for_client(ClusterVersion::V1))] {
             let json = json.unwrap();

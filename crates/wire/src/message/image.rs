@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::refused::Refused;
 
 /// The idle timeout of a transfer. An engine writes a whole archive to disk before it sends or loads any of it.
-pub const SILENCE_MAX: Duration = Duration::from_secs(30 * 60);
+pub const TRANSFER_IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

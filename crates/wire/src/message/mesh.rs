@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connect {
     pub replica: ReplicaId,
-    pub carries: Carries,
+    #[serde(rename = "carries")]
+    pub mode: TunnelMode,
     /// A port other than the replica's primary port. It is required for a replica that has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
@@ -16,13 +17,13 @@ pub struct Connect {
 
 impl Connect {
     /// Tests the link to a node. Replica IDs start at 1, so every release responds without connecting to a replica.
-    pub const PROBE: Connect = Connect { replica: ReplicaId(0), carries: Carries::Stream, port: None };
+    pub const PROBE: Connect = Connect { replica: ReplicaId(0), mode: TunnelMode::Stream, port: None };
 }
 
 /// The kind of traffic that a stream tunnels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Carries {
+pub enum TunnelMode {
     /// The bytes of one TCP connection.
     Stream,
     /// UDP datagrams, each after its length: two bytes, big-endian.
@@ -33,12 +34,15 @@ pub enum Carries {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Connected {
-    Here,
+    #[serde(rename = "here")]
+    Established,
     /// The replica is not, or no longer, on this node. No data was forwarded.
-    Gone,
+    #[serde(rename = "gone")]
+    NotFound,
     /// The replica is on this node but does not accept connections.
     Refused {
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
 }
 
@@ -66,8 +70,8 @@ mod tests {
             payload in prop::collection::vec(any::<u8>(), 0..100),
             split in any::<prop::sample::Index>(),
         ) {
-            let carries = if is_stream { Carries::Stream } else { Carries::Datagrams };
-            let connect = Connect { replica: ReplicaId(replica), carries, port: None };
+            let mode = if is_stream { TunnelMode::Stream } else { TunnelMode::Datagrams };
+            let connect = Connect { replica: ReplicaId(replica), mode, port: None };
             let mut bytes = BytesMut::new();
             encode(&connect, &mut bytes).unwrap();
             let header_length = bytes.len();

@@ -42,7 +42,8 @@ pub struct Forward {
 #[serde(rename_all = "snake_case")]
 pub enum Forwarded {
     /// The leader has accepted the request, and waits for the confirmation.
-    Taken,
+    #[serde(rename = "taken")]
+    Accepted,
     /// The server is not the leader, and did not execute the request.
     NotLeader,
 }
@@ -50,11 +51,14 @@ pub enum Forwarded {
 /// Confirms that this server should execute the request. Until then, it can be sent to another server without running
 /// twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Go;
+pub struct Execute;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeepModuleResponse {
-    Here,
-    Failed { failed: String },
+    #[serde(rename = "here")]
+    Stored,
+    Failed {
+        failed: String,
+    },
 }

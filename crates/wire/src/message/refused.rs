@@ -14,7 +14,8 @@ pub struct Refused {
     pub hint: Option<String>,
     /// Each part of the files that conflicts with the cluster, for a client that has the files and can point into them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unfit: Vec<Refusal>,
+    #[serde(rename = "unfit")]
+    pub conflicts: Vec<Refusal>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -77,8 +77,8 @@ impl Request {
             | Request::ListTokens
             | Request::RevokeToken { id: _ }
             | Request::CreateJoinToken { role: _, expires: _ }
-            | Request::SetNodeDuty { node: _, duty: _ }
-            | Request::TurnDataPlane { node: _, on: _ }
+            | Request::SetNodeAvailability { node: _, availability: _ }
+            | Request::SetDataPlane { node: _, on: _ }
             | Request::RemoveNode { node: _ }
             | Request::SaveSnapshot
             | Request::ReadStateBackup { backup: _ }

@@ -159,6 +159,7 @@ pub enum TransferReply {
         names: BTreeSet<String>,
     },
     Failed {
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
 }

@@ -53,10 +53,10 @@ fn a_client_port_can_be_reused_with_another_frontend() {
     let Some(mut harness) = harness_with(LOOPBACK, &[443, 444, 445].map(|port| exposed(port, Protocol::Tcp))) else {
         return;
     };
-    for front in ["192.0.2.4:443", FRONT, "192.0.2.1:444", "192.0.2.1:445", FRONT] {
-        harness.forward("enter", &tcp(CLIENT, front, SYN)).unwrap();
+    for frontend in ["192.0.2.4:443", FRONT, "192.0.2.1:444", "192.0.2.1:445", FRONT] {
+        harness.forward("enter", &tcp(CLIENT, frontend, SYN)).unwrap();
         let [source, _] = harness.forward("leave", &tcp("10.9.0.2:8080", CLIENT, SYN | ACK)).unwrap();
-        assert_eq!(source.to_string(), front);
+        assert_eq!(source.to_string(), frontend);
     }
 }
 

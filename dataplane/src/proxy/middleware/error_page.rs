@@ -11,7 +11,7 @@ use orca_model::network::path::PathProblem;
 use orca_model::report::symptoms::Rejection;
 use orca_model::report::traffic::ResponseDefect;
 use orca_model::resource::Memory;
-use orca_model::route::Absence;
+use orca_model::route::NoBackendReason;
 use orca_model::spec::Edge;
 
 use crate::proxy::protocol::body::Body;
@@ -63,7 +63,7 @@ pub enum Refusal {
     /// The request body was truncated.
     Incomplete,
     /// The service has no replica to send requests to.
-    Absent(Absence),
+    Absent(NoBackendReason),
     /// The service has no replica during a replacement.
     Replacing,
     /// The service has replicas, but none accepts a connection.
@@ -131,10 +131,10 @@ impl Refusal {
             Refusal::NoAuthService => "auth_service_missing",
             Refusal::AuthFailed(_) => "auth_service_failed",
             Refusal::Incomplete => "incomplete_request",
-            Refusal::Absent(Absence::Starting) => "service_starting",
-            Refusal::Absent(Absence::Stopped) => "service_stopped",
-            Refusal::Absent(Absence::ScaledToZero) => "service_scaled_to_zero",
-            Refusal::Absent(Absence::Failing) => "service_failing",
+            Refusal::Absent(NoBackendReason::Starting) => "service_starting",
+            Refusal::Absent(NoBackendReason::Stopped) => "service_stopped",
+            Refusal::Absent(NoBackendReason::ScaledToZero) => "service_scaled_to_zero",
+            Refusal::Absent(NoBackendReason::Failing) => "service_failing",
             Refusal::Replacing => "service_replacing",
             Refusal::Refusing => "replica_refuses",
             Refusal::Broken => "replica_broke_off",
@@ -172,8 +172,8 @@ impl Refusal {
             Refusal::Login => Rejection::LoginRequired,
             Refusal::LoginBusy => Rejection::LoginBusy,
             Refusal::TooLarge(_) => Rejection::BodyTooLarge,
-            Refusal::Absent(Absence::Stopped | Absence::ScaledToZero) => Rejection::Stopped,
-            Refusal::Absent(Absence::Starting | Absence::Failing)
+            Refusal::Absent(NoBackendReason::Stopped | NoBackendReason::ScaledToZero) => Rejection::Stopped,
+            Refusal::Absent(NoBackendReason::Starting | NoBackendReason::Failing)
             | Refusal::Replacing
             | Refusal::Module(ModuleError::Unavailable) => Rejection::NoReplica,
             Refusal::Refusing => Rejection::ConnectFailed,
@@ -228,10 +228,12 @@ impl Refusal {
                 format!("the `forward_auth` service of {service} did not respond ({})", cause.reason())
             }
             Refusal::Incomplete => "the request body is incomplete".to_owned(),
-            Refusal::Absent(Absence::Starting) => format!("{service} is starting and is not ready yet; try again soon"),
-            Refusal::Absent(Absence::Stopped) => format!("{service} was stopped by its operator"),
-            Refusal::Absent(Absence::ScaledToZero) => format!("{service} has no replicas: it is scaled to 0"),
-            Refusal::Absent(Absence::Failing) => format!("{service} has no ready replica"),
+            Refusal::Absent(NoBackendReason::Starting) => {
+                format!("{service} is starting and is not ready yet; try again soon")
+            }
+            Refusal::Absent(NoBackendReason::Stopped) => format!("{service} was stopped by its operator"),
+            Refusal::Absent(NoBackendReason::ScaledToZero) => format!("{service} has no replicas: it is scaled to 0"),
+            Refusal::Absent(NoBackendReason::Failing) => format!("{service} has no ready replica"),
             Refusal::Replacing => {
                 format!("{service} is being replaced, and its new replica is not ready yet; try again soon")
             }
@@ -288,7 +290,7 @@ impl Refusal {
 
     /// Whether a prompt retry may succeed.
     fn is_transient(&self) -> bool {
-        let is_permanent = matches!(self, Refusal::Absent(absence) if !absence.may_end_soon());
+        let is_permanent = matches!(self, Refusal::Absent(absence) if !absence.may_recover_soon());
         self.status() == StatusCode::SERVICE_UNAVAILABLE && !is_permanent
     }
 }

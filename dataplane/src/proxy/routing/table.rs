@@ -13,7 +13,7 @@ use orca_model::certificate::Challenge;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::network::path::{covers, is_api_path};
 use orca_model::resource::Memory;
-use orca_model::route::{Absence, Ingress, RouteKey, Tables, Upstream};
+use orca_model::route::{Ingress, NoBackendReason, RouteKey, Tables, Upstream};
 use orca_model::spec;
 use orca_model::spec::Protocol;
 use tokio::sync::Notify;
@@ -76,7 +76,7 @@ struct Api {
 pub struct Service {
     pub name: ServiceName,
     pub backends: Vec<Backend>,
-    pub absence: Absence,
+    pub absence: NoBackendReason,
     pub response_timeout: Duration,
     /// See [`Upstream::hold`].
     pub hold: Option<Duration>,
@@ -336,7 +336,7 @@ fn api_service(replica: &Rc<Replica>) -> Service {
     Service {
         name: ServiceName::new(label("orca"), label("api")),
         backends: vec![Backend { replica: Rc::clone(replica), revision, target, protocol, weight, data }],
-        absence: Absence::Failing,
+        absence: NoBackendReason::Failing,
         response_timeout: API_TIME_MAX,
         hold: None,
         response_head_max: usize::try_from(spec::Service::RESPONSE_HEAD_MAX.0).unwrap_or(usize::MAX),
@@ -531,7 +531,7 @@ impl Replicas {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::route::{self, Reach};
+    use orca_model::route::{self, BackendLocation};
 
     use super::*;
 
@@ -551,7 +551,7 @@ mod tests {
             upstream.backends.push(route::Backend {
                 replica: ReplicaId(id),
                 revision: Revision(1),
-                reach: Reach::Here(SocketAddr::from(([127, 0, 0, 1], 1))),
+                reach: BackendLocation::Local(SocketAddr::from(([127, 0, 0, 1], 1))),
                 routed: None,
                 weight: 1,
                 protocol: Protocol::Http1,

@@ -57,7 +57,7 @@ pub enum WorkerCommand {
 pub struct WorkerListeners {
     pub listeners: Vec<(std::net::TcpListener, Scheme)>,
     /// Held while the worker accepts connections.
-    pub chooser: RequestSource,
+    pub request_source: RequestSource,
     pub limit: Arc<ConnectionLimit>,
 }
 
@@ -68,7 +68,7 @@ pub async fn run(
     mut commands: mpsc::UnboundedReceiver<WorkerCommand>,
 ) {
     let worker = Rc::new(Worker::new(config));
-    let WorkerListeners { mut listeners, chooser: request_source, limit } = worker_listeners;
+    let WorkerListeners { mut listeners, request_source, limit } = worker_listeners;
 
     let mut accepting = Vec::with_capacity(listeners.len());
     let mut ticks = tokio::time::interval(TICK);
@@ -235,7 +235,7 @@ fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, s
     worker.resume();
     let Some(permit) = worker.admit(peer) else { return reject(stream) };
 
-    let guards = (worker.open(), worker.metrics.chooser());
+    let guards = (worker.open(), worker.metrics.request_source());
     let time_max = worker.table().ingress.settings.header_timeout.unwrap_or(worker.limits.head_time_max);
     let worker = Rc::clone(worker);
     spawn_local(async move {
@@ -281,7 +281,7 @@ fn adopt(worker: &Rc<Worker>, stream: std::net::TcpStream, callee: Box<ServiceNa
 
 fn spawn(connection: Connection, stream: TcpStream, scheme: Scheme) {
     let open = connection.worker.open();
-    let request_source = connection.worker.metrics.chooser();
+    let request_source = connection.worker.metrics.request_source();
     let connection = Box::new(connection);
     spawn_local(async move {
         serve::serve(connection, stream, scheme, request_source).await;

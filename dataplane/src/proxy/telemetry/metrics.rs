@@ -37,7 +37,7 @@ struct Tally {
     moved: u64,
     latency: [u64; HISTOGRAM_BUCKETS],
     latency_total_us: u64,
-    faults: BTreeMap<ResponseDefect, u64>,
+    defects: BTreeMap<ResponseDefect, u64>,
     /// Rejections since they were last collected.
     rejections: BTreeMap<Rejection, u64>,
 }
@@ -51,7 +51,7 @@ impl Default for Tally {
             moved: 0,
             latency: [0; HISTOGRAM_BUCKETS],
             latency_total_us: 0,
-            faults: BTreeMap::new(),
+            defects: BTreeMap::new(),
             rejections: BTreeMap::new(),
         }
     }
@@ -85,7 +85,7 @@ impl Cell {
 
     pub fn fault(&self, defect: ResponseDefect) {
         let mut tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *tally.faults.entry(defect).or_default() += 1;
+        *tally.defects.entry(defect).or_default() += 1;
     }
 
     pub fn reject(&self, rejection: Rejection) {
@@ -96,7 +96,7 @@ impl Cell {
     fn read(&self) -> Counters {
         let tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // Most services on a node are usually idle, and every report reads all of them.
-        if tally.requests == 0 && tally.faults.is_empty() {
+        if tally.requests == 0 && tally.defects.is_empty() {
             return Counters::default();
         }
 
@@ -108,7 +108,7 @@ impl Cell {
             latency: Histogram::from_counts(tally.latency.to_vec()),
             latency_total_us: tally.latency_total_us,
             unserved: 0,
-            faults: tally.faults.clone(),
+            defects: tally.defects.clone(),
         }
     }
 }
@@ -122,7 +122,7 @@ pub struct ReplicaTraffic {
     flows: AtomicU32,
     /// Requests and upgraded connections from all workers of this node.
     load: Arc<AtomicU32>,
-    faults: Mutex<ResponseDefects>,
+    defects: Mutex<ResponseDefects>,
 }
 
 /// The kinds of traffic that a [`ReplicaTraffic`] counts.
@@ -186,7 +186,7 @@ impl ReplicaTraffic {
 impl InFlightGuard {
     /// Records that the replica's response was not forwarded, or only in part.
     pub fn fault(&self, defect: ResponseDefect, now: Timestamp) {
-        self.flight.faults.lock().unwrap_or_else(PoisonError::into_inner).note(defect, now);
+        self.flight.defects.lock().unwrap_or_else(PoisonError::into_inner).note(defect, now);
     }
 
     /// Recounts the request as an upgraded connection. It always counts as at least one of the two, so a drain cannot
@@ -315,13 +315,13 @@ impl MetricsRegistry {
         *self.refused.lock().unwrap_or_else(PoisonError::into_inner).entry(reason).or_default() += 1;
     }
 
-    pub fn chooser(self: &Arc<MetricsRegistry>) -> RequestSource {
+    pub fn request_source(self: &Arc<MetricsRegistry>) -> RequestSource {
         self.request_sources.fetch_add(1, Ordering::Relaxed);
         RequestSource(Arc::clone(self))
     }
 
     /// Whether the worker may still give a request to a replica.
-    pub fn is_choosing(&self) -> bool {
+    pub fn is_routing(&self) -> bool {
         self.request_sources.load(Ordering::Acquire) > 0
     }
 
@@ -403,9 +403,9 @@ impl MetricsRegistry {
             // count it twice but never misses it.
             let requests = flight.requests.load(Ordering::Acquire);
             let upgraded = flight.upgraded.load(Ordering::Acquire);
-            let faults = flight.faults.lock().unwrap_or_else(PoisonError::into_inner);
-            if !faults.counts.is_empty() {
-                traffic.faults.entry(*replica).or_default().add(&faults);
+            let defects = flight.defects.lock().unwrap_or_else(PoisonError::into_inner);
+            if !defects.counts.is_empty() {
+                traffic.defects.entry(*replica).or_default().add(&defects);
             }
 
             let connections = flight.connections.load(Ordering::Acquire);

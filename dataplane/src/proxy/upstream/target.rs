@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use orca_model::id::NodeId;
 use orca_model::route;
-use orca_model::route::Reach;
+use orca_model::route::BackendLocation;
 
 /// How this node reaches a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,9 +22,11 @@ pub enum Target {
 impl Target {
     pub fn of(backend: &route::Backend) -> Target {
         match backend.reach {
-            Reach::Here(address) => Target::Address(address),
-            Reach::Module => Target::Module,
-            Reach::Via(node) => backend.routed.map_or(Target::Via(node), |address| Target::Routed(node, address)),
+            BackendLocation::Local(address) => Target::Address(address),
+            BackendLocation::Module => Target::Module,
+            BackendLocation::Remote(node) => {
+                backend.routed.map_or(Target::Via(node), |address| Target::Routed(node, address))
+            }
         }
     }
 

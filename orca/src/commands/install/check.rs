@@ -120,7 +120,7 @@ fn firewall_findings(server: &ServerArgs, data: &std::path::Path, has_unit: bool
     }
 
     let has_peers =
-        data.join(data_dir::LISTEN_FILE).exists() || tables.is_some_and(|tables| !tables.neighbours.is_empty());
+        data.join(data_dir::LISTEN_FILE).exists() || tables.is_some_and(|tables| !tables.mesh_peers.is_empty());
     let finding = |Gap { need, verdict, rule }: &Gap| {
         let is_required = match need.purpose {
             Purpose::Nodes => has_peers,

@@ -39,7 +39,7 @@ impl User {
     pub async fn save_context(&self, program: &Path, server: ClusterTarget) -> Result<String, Failure> {
         let address = server.addresses.first().cloned().unwrap_or_default();
         let session = Session::open(server, None).await?;
-        let context = match session.ask(&Request::Whoami).await? {
+        let context = match session.request(&Request::Whoami).await? {
             // The name includes part of the ID, because clusters are named after hosts, and two may have the same name.
             Response::Whoami { cluster, cluster_id, .. } => format!("{cluster:.50}-{cluster_id:.6}"),
             other => return Err(unexpected(&other)),
@@ -49,14 +49,14 @@ impl User {
         }
         let request =
             CreateToken { name: self.token_name(&session).await?, role: Role::Admin, project: None, expires: None };
-        let (id, token) = match session.ask(&Request::CreateToken(request)).await? {
+        let (id, token) = match session.request(&Request::CreateToken(request)).await? {
             Response::Token { id, text } => (id, text),
             other => return Err(unexpected(&other)),
         };
         if let Err(failure) =
             self.run(program, &["context", "add", &context, "--replace", "--address", &address], &token)
         {
-            session.ask(&Request::RevokeToken { id }).await?;
+            session.request(&Request::RevokeToken { id }).await?;
             return Err(failure);
         }
         Ok(context)
@@ -64,7 +64,7 @@ impl User {
 
     /// The user's name, followed by a number if a token already has that name.
     async fn token_name(&self, session: &Session) -> Result<String, Failure> {
-        let taken = match session.ask(&Request::ListTokens).await? {
+        let taken = match session.request(&Request::ListTokens).await? {
             Response::Tokens { tokens } => tokens,
             other => return Err(unexpected(&other)),
         };

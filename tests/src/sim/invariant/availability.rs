@@ -47,7 +47,7 @@ pub fn check(world: &World, command: &Command) {
 
         let ready_before = ready_count(world, before, name);
         let ready_after = ready_count(world, &after, name);
-        let ready_min = deployed.wanted().saturating_sub(spec.deploy.max_unavailable);
+        let ready_min = deployed.desired_replicas().saturating_sub(spec.deploy.max_unavailable);
         if is_guaranteed && ready_after < ready_before && ready_after < ready_min {
             world.fail(&format!("draining {replica} leaves {name} with {ready_after} ready of {ready_min} promised"));
         }
@@ -68,7 +68,7 @@ pub fn ready_count(world: &World, state: &State, name: &ServiceName) -> u32 {
         .placements_of(name)
         .filter(|(id, placement)| {
             placement.state == PlacementState::Serve
-                && !leader.inventory().is_silent(placement.node, world.now)
+                && !leader.inventory().is_unreachable(placement.node, world.now)
                 && leader.inventory().replica(placement.node, *id).is_some_and(|report| report.phase == Phase::Ready)
         })
         .count();

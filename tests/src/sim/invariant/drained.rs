@@ -62,7 +62,7 @@ pub fn record_unserved(world: &mut World, command: &Command) {
     for step in steps {
         let Step::Stop { replica, .. } = step else { continue };
         let Some(Placement { service, .. }) = world.state.placements.get(replica) else { continue };
-        if world.state.services[service].wanted() == 0 || ready_count(world, &world.state, service) == 0 {
+        if world.state.services[service].desired_replicas() == 0 || ready_count(world, &world.state, service) == 0 {
             world.invariants.unserved.insert(*replica);
         }
     }
@@ -95,7 +95,7 @@ pub fn record_drains(world: &mut World) {
 fn is_available(world: &World, node: &Node) -> bool {
     !node.cut_off
         && node.reconciler.is_some()
-        && !world.leader.as_ref().is_some_and(|leader| leader.inventory().is_silent(node.id, world.now))
+        && !world.leader.as_ref().is_some_and(|leader| leader.inventory().is_unreachable(node.id, world.now))
 }
 
 fn routes_to(node: &Node, replica: ReplicaId) -> bool {

@@ -19,7 +19,7 @@ pub fn check(world: &mut World) {
     world.check_settled();
 
     let state = &world.state;
-    let pinned_services: Vec<_> = state.kept_on(node).collect();
+    let pinned_services: Vec<_> = state.services_pinned_to(node).collect();
 
     let remaining = state.placements.iter().find(|(_, placement)| {
         let has_settled = state.services[&placement.service].settled.is_some();
@@ -51,7 +51,7 @@ fn serving_replicas(world: &World) -> Vec<(ReplicaId, NodeId)> {
 }
 
 fn set_availability(world: &mut World, node: NodeId, availability: Availability) {
-    world.command(Command::SetNodeDuty { node, duty: availability });
+    world.command(Command::SetNodeAvailability { node, availability });
     if !world.settle(SETTLE_MAX) {
         world.fail(&format!("it does not settle after {node} is to {availability:?}:\n{}", world.describe()));
     }

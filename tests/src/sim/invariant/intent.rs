@@ -83,7 +83,7 @@ pub fn check_capacity(world: &mut World) {
 /// The successor of a single replica starts only when the old replica's node has reported whether it has data, or is dead.
 fn awaits_scan(state: &State, name: &ServiceName, is_cut_off: impl Fn(NodeId) -> bool) -> bool {
     let deployed = &state.services[name];
-    deployed.wanted() == 1
+    deployed.desired_replicas() == 1
         && state.placements_of(name).any(|(_, placement)| {
             placement.state == PlacementState::Serve
                 && placement.revision != deployed.template()
@@ -230,12 +230,13 @@ impl Intent {
 
     /// The revision that has too few replicas on usable nodes, while a canary or a release command holds the rollout.
     fn shortage(&self, state: &State, name: &ServiceName) -> Option<String> {
-        let deployed = state.services.get(name).filter(|deployed| deployed.wanted() > 0 && !deployed.is_proven())?;
+        let deployed =
+            state.services.get(name).filter(|deployed| deployed.desired_replicas() > 0 && !deployed.is_proven())?;
         let rollout = deployed.rollout.as_ref().filter(|rollout| rollout.direction == Direction::Forward)?;
         let spec = deployed.spec();
         let placements = || state.placements_of(name).map(|(_, placement)| placement);
         // Nothing starts while a dependency is unavailable, or before a stop-first predecessor has stopped.
-        if !spec.depends_on.is_empty() || spec.is_swapped() && placements().any(is_leaving) {
+        if !spec.depends_on.is_empty() || spec.stops_before_replacement() && placements().any(is_leaving) {
             return None;
         }
 
@@ -262,7 +263,7 @@ fn is_leaving(placement: &Placement) -> bool {
 /// Whether the replica serves on a node that is alive and not drained.
 fn is_usable(state: &State, placement: &Placement) -> bool {
     placement.state == PlacementState::Serve
-        && state.nodes.get(&placement.node).is_some_and(|node| !node.dead && node.duty == Availability::Serve)
+        && state.nodes.get(&placement.node).is_some_and(|node| !node.dead && node.availability == Availability::Serve)
 }
 
 fn image(spec: &Service) -> String {

@@ -9,7 +9,7 @@ use crate::sim::World;
 pub fn check(world: &World, peers: &[NodeId], cut_node: NodeId, services: &[&ServiceName]) {
     for peer in peers {
         let tables = &world.nodes[peer].tables;
-        if !tables.neighbours.contains_key(&cut_node) {
+        if !tables.mesh_peers.contains_key(&cut_node) {
             world.fail(&format!("{peer} reaches {cut_node}, which is missing from its mesh"));
         }
 

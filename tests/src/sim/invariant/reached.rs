@@ -1,7 +1,7 @@
 //! Requests reach only replicas of the requested service.
 
 use orca_model::id::{NodeId, ServiceName};
-use orca_model::route::{Backend, Reach};
+use orca_model::route::{Backend, BackendLocation};
 
 use crate::sim::World;
 
@@ -11,11 +11,13 @@ pub fn check(world: &World, from: NodeId, service: &ServiceName, backend: &Backe
     let replica = backend.replica;
     let runtime_of = |node: NodeId| world.nodes.get(&node).map(|node| &node.runtime);
     let reached = match backend.reach {
-        Reach::Here(address) => runtime_of(from).and_then(|runtime| runtime.container_at(address)),
-        Reach::Module => runtime_of(from).and_then(|runtime| runtime.containers.get(&replica)),
-        Reach::Via(node) if node == from => world.fail(&format!("{from} is told to ask itself for {replica}")),
+        BackendLocation::Local(address) => runtime_of(from).and_then(|runtime| runtime.container_at(address)),
+        BackendLocation::Module => runtime_of(from).and_then(|runtime| runtime.containers.get(&replica)),
+        BackendLocation::Remote(node) if node == from => {
+            world.fail(&format!("{from} is told to ask itself for {replica}"))
+        }
         // The target node looks up the replica by its id.
-        Reach::Via(node) => runtime_of(node).and_then(|runtime| runtime.containers.get(&replica)),
+        BackendLocation::Remote(node) => runtime_of(node).and_then(|runtime| runtime.containers.get(&replica)),
     };
     let Some(container) = reached.filter(|container| container.running.is_some()) else { return false };
     if container.service != *service {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use orca_model::network::overlay::subnet;
-use orca_model::route::Reach;
+use orca_model::route::BackendLocation;
 use orca_model::state::overlay::OverlayState;
 
 use crate::sim::World;
@@ -32,7 +32,7 @@ pub fn check(world: &World) {
             let is_in_subnet = allocation.is_some_and(
                 |(block, index)| matches!(address.ip(), IpAddr::V4(ip) if subnet(*block, *index).contains(&ip)),
             );
-            if !is_in_subnet || backend.reach != Reach::Via(placement.node) {
+            if !is_in_subnet || backend.reach != BackendLocation::Remote(placement.node) {
                 world.fail(&format!("tables of {node} route {replica} to {address}, which is not in its subnet"));
             }
         }

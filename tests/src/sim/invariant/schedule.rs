@@ -37,7 +37,7 @@ pub fn check_skipped(world: &World) {
         for (cron, record) in &deployed.schedules {
             let Some(last) = &record.last else { continue };
             let key = (name.clone(), cron.clone(), last.due);
-            if matches!(last.ending, RunOutcome::Skipped { .. }) && world.invariants.runs.contains_key(&key) {
+            if matches!(last.end_reason, RunOutcome::Skipped { .. }) && world.invariants.runs.contains_key(&key) {
                 world.fail(&format!("{name} ran `{cron}` of {}, which is told to be skipped", last.due.to_minute()));
             }
         }
@@ -60,7 +60,7 @@ pub fn check_settled(world: &World, name: &ServiceName, deployed: &Deployed) {
 
         let has_started = world.invariants.runs.contains_key(&(name.clone(), cron.clone(), due));
         let is_explained = record.last.as_ref().is_some_and(|last| {
-            last.due == due && matches!(last.ending, RunOutcome::Skipped { .. } | RunOutcome::Unknown { .. })
+            last.due == due && matches!(last.end_reason, RunOutcome::Skipped { .. } | RunOutcome::Unknown { .. })
         });
         if !has_started && !is_explained {
             world.fail(&format!("{name} did not run `{cron}` of {}, and nothing says why", due.to_minute()));

@@ -69,13 +69,13 @@ fn can_serve(world: &World, service: &ServiceName) -> bool {
     let Some(deployed) = world.state.services.get(service) else { return false };
     let should_serve = match deployed.removal {
         Some(removal) => removal.hands_over,
-        None => deployed.wanted() > 0,
+        None => deployed.desired_replicas() > 0,
     };
 
     should_serve
         && world.state.placements_of(service).any(|(id, placement)| {
             placement.state == PlacementState::Serve
-                && !leader.inventory().is_silent(placement.node, world.now)
+                && !leader.inventory().is_unreachable(placement.node, world.now)
                 && leader
                     .inventory()
                     .replica(placement.node, id)

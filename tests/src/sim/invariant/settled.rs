@@ -53,7 +53,7 @@ pub fn check(world: &World) {
                         .is_some_and(|report| report.phase == Phase::Ready)
             })
             .count();
-        if ready_count != deployed.wanted() as usize || placements.len() != ready_count {
+        if ready_count != deployed.desired_replicas() as usize || placements.len() != ready_count {
             world.fail(&format!("{name} is not as asked:\n{}", world.describe()));
         }
 
@@ -74,7 +74,7 @@ pub fn check(world: &World) {
 /// Whether the service remains because the one that takes over its routes does not become ready.
 fn awaits_route_takeover(leader: &Leader, name: &ServiceName) -> bool {
     let waiting = leader.waiting().get(name);
-    waiting.is_some_and(|reasons| reasons.iter().any(|reason| matches!(reason, Waiting::ForTaker { .. })))
+    waiting.is_some_and(|reasons| reasons.iter().any(|reason| matches!(reason, Waiting::ForRouteHandover { .. })))
 }
 
 /// Whether the readiness probe uses a path that never succeeds.

@@ -2,7 +2,7 @@
 
 use orca_model::report::peers::LinkStatus;
 use orca_model::report::replica::Phase;
-use orca_model::route::Reach;
+use orca_model::route::BackendLocation;
 use orca_model::state::PlacementState;
 
 use crate::sim::World;
@@ -50,7 +50,7 @@ pub fn check(world: &World) {
 pub fn check_suspects(world: &World) {
     for node in world.nodes.values().filter(|node| !node.cut_off) {
         for backend in node.tables.services.values().flat_map(|upstream| upstream.replicas()) {
-            let Reach::Via(peer) = backend.reach else { continue };
+            let BackendLocation::Remote(peer) = backend.reach else { continue };
             let is_reached = node.peers.iter().any(|link| link.node == peer && link.status == LinkStatus::Reachable);
             if world.nodes[&peer].cut_off && !is_reached {
                 world.fail(&format!("tables of {} list {} on {peer}, which it cannot reach", node.id, backend.replica));

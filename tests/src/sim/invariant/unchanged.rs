@@ -87,7 +87,7 @@ pub fn check(world: &mut World) {
 /// deploy whose release command or dependency failed is retried.
 fn is_redeployable(world: &World, name: &ServiceName) -> bool {
     let deployed = &world.state.services[name];
-    deployed.removal.is_none() && !awaits_release(deployed) && !world.state.awaits_in_vain(name, deployed)
+    deployed.removal.is_none() && !awaits_release(deployed) && !world.state.awaits_rolled_back_revision(name, deployed)
 }
 
 /// Whether something that the service needs was removed after its deploy, the service is being removed, or its file has

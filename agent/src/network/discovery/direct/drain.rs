@@ -134,7 +134,7 @@ fn count_direct_connections(pid: u32, declared_port: u16, range: Option<Ipv4Net>
 #[cfg(test)]
 mod tests {
     use orca_model::id::NodeId;
-    use orca_model::route::{Endpoint, Reach};
+    use orca_model::route::{BackendLocation, Endpoint};
 
     use super::*;
     use crate::testing::{no_engine, upstream};
@@ -144,7 +144,7 @@ mod tests {
         let docker = no_engine();
         let services = Services::default();
         let mut drains = Drains::default();
-        let db = upstream(Endpoint::default(), &[Reach::Via(NodeId(2))]);
+        let db = upstream(Endpoint::default(), &[BackendLocation::Remote(NodeId(2))]);
         let tables = Tables { services: [("shop/db".parse().unwrap(), db)].into(), ..Tables::default() };
 
         drains.update(&tables, BTreeMap::new(), [ReplicaId(1)].into(), &docker, &services).await;

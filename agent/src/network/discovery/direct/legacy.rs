@@ -144,7 +144,7 @@ fn apply_tables(containers: &mut Containers, tables: &Tables) {
 mod tests {
     use std::sync::Arc;
 
-    use orca_model::route::{Endpoint, Reach};
+    use orca_model::route::{BackendLocation, Endpoint};
 
     use super::*;
     use crate::testing::{no_engine, upstream};
@@ -152,7 +152,7 @@ mod tests {
     const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 224, 1, 2);
     const OLD: ReplicaId = ReplicaId(7);
 
-    fn tables(replicas: &[Reach], leaving: Option<ReplicaId>) -> Tables {
+    fn tables(replicas: &[BackendLocation], leaving: Option<ReplicaId>) -> Tables {
         let mut php = upstream(Endpoint { address: Some([10, 212, 0, 16].into()), ..Endpoint::default() }, replicas);
         Arc::make_mut(&mut php).leaving.extend(leaving.map(|replica| (replica, Duration::ZERO)));
 
@@ -178,7 +178,7 @@ mod tests {
 
         let mut restarted = LegacyAddresses::load(path, no_engine());
         assert!(is_redirected(&mut restarted, tables(&[], None)).await);
-        assert!(!is_redirected(&mut restarted, tables(&[Reach::Here((ADDRESS, 0).into())], None)).await);
+        assert!(!is_redirected(&mut restarted, tables(&[BackendLocation::Local((ADDRESS, 0).into())], None)).await);
         assert!(restarted.containers.is_empty());
     }
 }

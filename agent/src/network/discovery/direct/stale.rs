@@ -14,7 +14,7 @@ use std::{fs, io};
 
 use ipnet::Ipv4Net;
 use orca_model::id::NodeId;
-use orca_model::route::{Reach, Tables};
+use orca_model::route::{BackendLocation, Tables};
 use orca_model::spec::Transport;
 use rustix::net::connect_unspec;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
@@ -59,7 +59,8 @@ impl Destinations {
 /// connections outlast a blocked tunnel, and a node on which only Orca is down still responds to probes.
 pub fn lost_blocks(tables: &Tables, is_reached: impl Fn(NodeId) -> bool) -> BTreeSet<Ipv4Net> {
     let backends = || tables.services.values().flat_map(|upstream| &upstream.backends);
-    let is_lost = |node: NodeId| !is_reached(node) && !backends().any(|backend| backend.reach == Reach::Via(node));
+    let is_lost =
+        |node: NodeId| !is_reached(node) && !backends().any(|backend| backend.reach == BackendLocation::Remote(node));
     let peers = tables.overlay.iter().flat_map(|overlay| &overlay.peers);
     peers.filter(|(node, _)| is_lost(**node)).map(|(_, peer)| peer.block).collect()
 }
@@ -163,7 +164,8 @@ mod tests {
             projects: BTreeMap::new(),
             peers: [1, 2, 3].map(peer).into(),
         };
-        let services = [("shop/db".parse().unwrap(), upstream(Endpoint::default(), &[Reach::Via(NodeId(1))]))].into();
+        let services =
+            [("shop/db".parse().unwrap(), upstream(Endpoint::default(), &[BackendLocation::Remote(NodeId(1))]))].into();
         let tables = Tables { overlay: Some(Arc::new(overlay)), services, ..Tables::default() };
 
         assert_eq!(lost_blocks(&tables, |node| node == NodeId(2)), [block(227)].into());

@@ -191,7 +191,7 @@ fn a_second_server_does_not_take_the_range_until_the_first_has_exited() {
         drop((first, second));
 
         // The program that the first one left would refuse the traffic for bound sockets.
-        other.switch().turn(false).unwrap();
+        other.switch().set_enabled(false).unwrap();
         let _second = Process::start(&other, "second", false);
         wait_until(|| request_tcp(CACHE).is_ok());
         assert_served("second");
@@ -202,7 +202,7 @@ fn a_second_server_does_not_take_the_range_until_the_first_has_exited() {
 fn nftables_replaces_ebpf_while_it_is_disabled() {
     with_host(|directory| {
         let orca = Process::start(directory, "cache", false);
-        directory.switch().turn(false).unwrap();
+        directory.switch().set_enabled(false).unwrap();
         wait_until(|| {
             orca.discovery.connection_description().is_some_and(|description| description.contains("orca dataplane on"))
         });
@@ -215,7 +215,7 @@ fn nftables_replaces_ebpf_while_it_is_disabled() {
         wait_until(|| table.exists());
         assert_served("cache");
 
-        directory.switch().turn(true).unwrap();
+        directory.switch().set_enabled(true).unwrap();
         wait_until(|| orca.discovery.connection_description().is_none());
         assert!(!table.exists());
         assert_served("cache");
@@ -250,7 +250,7 @@ fn a_host_address_in_the_range_stays_reachable() {
 fn a_query_sent_while_no_process_runs_is_served_from_the_stored_sockets() {
     for is_steered in [true, false] {
         with_host(move |directory| {
-            directory.switch().turn(is_steered).unwrap();
+            directory.switch().set_enabled(is_steered).unwrap();
             let (sockets, mut updates) = SocketStore::new(Vec::new());
             let first = Process::without_tables(directory, PreviousProcess { sockets, ..Default::default() });
             first.apply("first");

@@ -63,7 +63,7 @@ impl<'a> Nodes<'a> {
     }
 
     pub async fn call(&self, node: &str, operation: UpdateOperation) -> Result<NodeUpdate, NodeError> {
-        self.interpret(self.session.ask(&self.request(node, operation)).await)
+        self.interpret(self.session.request(&self.request(node, operation)).await)
     }
 
     /// Repeats the request while the node is unreachable.
@@ -140,7 +140,7 @@ impl<'a> Nodes<'a> {
     }
 
     pub async fn record(&self, event: UpdateEvent) -> Result<(), Failure> {
-        self.session.ask(&Request::Update(UpdateRequest::Record(event))).await.map(drop)
+        self.session.request(&Request::Update(UpdateRequest::Record(event))).await.map(drop)
     }
 
     fn request(&self, node: &str, operation: UpdateOperation) -> Request {
@@ -164,7 +164,7 @@ impl<'a> Nodes<'a> {
         if matches!(failure.exit, Exit::Unauthorised | Exit::Conflict) {
             return NodeError::Fatal(failure);
         }
-        self.session.start_over();
+        self.session.reset_failover();
         NodeError::Unreachable(failure.message.clone())
     }
 }

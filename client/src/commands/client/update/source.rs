@@ -15,8 +15,8 @@ use orca_wire::cause::chain;
 
 use crate::exit::Failure;
 
-const LIST: Limits = Limits { within: Duration::from_secs(20), bytes: LIST_BYTES_MAX };
-const ARCHIVE: Limits = Limits { within: Duration::from_secs(30 * 60), bytes: ARCHIVE_BYTES_MAX };
+const LIST: Limits = Limits { timeout: Duration::from_secs(20), bytes: LIST_BYTES_MAX };
+const ARCHIVE: Limits = Limits { timeout: Duration::from_secs(30 * 60), bytes: ARCHIVE_BYTES_MAX };
 /// Set by `cargo xtask dist`.
 const BUILT_IN_INDEX: Option<&str> = option_env!("ORCA_RELEASE_INDEX");
 

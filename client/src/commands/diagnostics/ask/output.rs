@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use orca_model::diagnosis::answer::{Cause, Claim, Confidence, Evidence, Kind};
-use orca_wire::message::client::Answered;
+use orca_model::diagnosis::ask::{Cause, Claim, Confidence, Evidence, Kind};
+use orca_wire::message::client::AskResponse;
 
 use crate::moment;
 use crate::output::Screen;
@@ -13,12 +13,12 @@ use crate::output::text::{Text, TextStyle};
 const CLOCK_TIME_AGE_MAX: Duration = Duration::from_secs(12 * 60 * 60);
 
 /// The causes and the evidence are included only in the first response of a conversation.
-pub fn render_response(screen: &Screen, response: &Answered, is_first: bool) -> Vec<Text> {
-    let Answered { answer, prose, model_failed: _ } = response;
+pub fn render_response(screen: &Screen, response: &AskResponse, is_first: bool) -> Vec<Text> {
+    let AskResponse { answer, explanation, model_failed: _ } = response;
     let mut lines = Vec::new();
-    if let Some(prose) = prose {
-        lines.extend(paragraphs(&prose.claims));
-        if prose.claims.iter().any(|claim| claim.unfounded) {
+    if let Some(explanation) = explanation {
+        lines.extend(paragraphs(&explanation.claims));
+        if explanation.claims.iter().any(|claim| claim.is_unsupported) {
             lines.push(Text::of(TextStyle::Dim, "[?] cites no evidence: check it before you rely on it"));
         }
         lines.extend(is_first.then(Text::new));
@@ -46,7 +46,7 @@ fn paragraphs(claims: &[Claim]) -> Vec<Text> {
             line = line.and(TextStyle::Plain, " ");
         }
         line = line.and(TextStyle::Plain, &claim.text);
-        line = match claim.unfounded {
+        line = match claim.is_unsupported {
             true => line.and(TextStyle::Yellow, " [?]"),
             false => line.and(TextStyle::Cyan, format!(" {}", citation(&claim.cites))),
         };
@@ -104,14 +104,14 @@ fn citation(numbers: &[u32]) -> String {
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
-    use orca_model::diagnosis::answer::Answer;
+    use orca_model::diagnosis::ask::AskResult;
     use orca_model::time::Timestamp;
-    use orca_wire::message::client::Prose;
+    use orca_wire::message::client::ModelExplanation;
 
     use super::*;
     use crate::output::sample::{self, show};
 
-    fn sample_answer() -> Answer {
+    fn sample_answer() -> AskResult {
         let evidence = |number, kind, at, text: &str| Evidence {
             number,
             kind,
@@ -119,7 +119,7 @@ mod tests {
             service: Some("shop/db".parse().unwrap()),
             text: text.to_owned(),
         };
-        Answer {
+        AskResult {
             at: Timestamp(0),
             summary: "shop/db: the node's disk is full; shop/api needs it".to_owned(),
             services: vec!["shop/api".parse().unwrap()],
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn causes_cite_their_evidence_and_unfounded_claims_are_marked() {
-        let mut response = Answered { answer: sample_answer(), prose: None, model_failed: None };
+        let mut response = AskResponse { answer: sample_answer(), explanation: None, model_failed: None };
         let screen = sample::screen();
         expect![[r#"
             1. shop/db: the node's disk is full; shop/api needs it [1, 2]
@@ -151,7 +151,7 @@ mod tests {
         .assert_eq(&show(&render_response(&screen, &response, true)));
         let claims =
             orca_diagnose::ask::cite::claims("The disk is full [1]. A gremlin did it.\n\nFree some space [2].", 2);
-        response.prose = Some(Prose { model: "small".to_owned(), claims });
+        response.explanation = Some(ModelExplanation { model: "small".to_owned(), claims });
         expect![[r#"
             The disk is full. [1] A gremlin did it. [?]
             Free some space. [2]

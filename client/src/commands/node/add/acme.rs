@@ -19,9 +19,9 @@ pub fn requested(args: &NodeAddArgs) -> Result<Option<Settings>, Failure> {
 
 /// Prompts until the address is valid. An empty line declines.
 pub fn prompt(output: &Output) -> Option<Settings> {
-    output.complain("An e-mail address enables HTTPS certificates from Let's Encrypt, and accepts its terms.\n");
+    output.print_to_stderr("An e-mail address enables HTTPS certificates from Let's Encrypt, and accepts its terms.\n");
     loop {
-        output.complain("E-mail address (empty to skip): ");
+        output.print_to_stderr("E-mail address (empty to skip): ");
         let mut line = String::new();
         if io::stdin().read_line(&mut line).is_err() || line.trim().is_empty() {
             return None;

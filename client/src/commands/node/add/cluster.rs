@@ -133,7 +133,7 @@ impl Cluster {
     }
 
     pub async fn view(&self) -> Result<ClusterView, Failure> {
-        let (role, project, name, id, version) = match self.ask(&Request::Whoami).await? {
+        let (role, project, name, id, version) = match self.request(&Request::Whoami).await? {
             Response::Whoami { role, project, cluster, cluster_id, version, .. } => {
                 (role, project, cluster, cluster_id, version)
             }
@@ -146,7 +146,7 @@ impl Cluster {
         let id = id.parse::<ClusterId>().map_err(|error| Failure::from_error(Exit::General, &error))?;
         let nodes = self.nodes().await?;
         let servers = nodes.iter().filter(|node| node.role == NodeRole::Server && !is_loopback(&node.address));
-        let server = servers.max_by_key(|node| (node.leads, node.condition == NodeCondition::Alive));
+        let server = servers.max_by_key(|node| (node.is_leader, node.condition == NodeCondition::Alive));
         let address = server.map(|node| node.address.clone());
         Ok(ClusterView { id, name, version, address, nodes: nodes.into_iter().map(known_node).collect() })
     }
@@ -157,7 +157,7 @@ impl Cluster {
 
     /// Whether these are exactly the settings of the cluster.
     pub async fn has_settings(&self, settings: &Settings) -> Result<bool, Failure> {
-        match Box::pin(self.ask(&Request::PlanSettings(settings.clone()))).await {
+        match Box::pin(self.request(&Request::PlanSettings(settings.clone()))).await {
             Ok(Response::Planned { outcome, .. }) => Ok(outcome.settings.is_empty()),
             Ok(other) => Err(unexpected(&other)),
             // Only a change is validated, such as that of a network range in use.
@@ -167,19 +167,19 @@ impl Cluster {
     }
 
     pub async fn set_settings(&self, settings: &Settings) -> Result<(), Failure> {
-        Box::pin(self.ask(&Request::SetSettings(settings.clone()))).await.map(drop)
+        Box::pin(self.request(&Request::SetSettings(settings.clone()))).await.map(drop)
     }
 
     pub async fn join_token(&self) -> Result<Zeroizing<String>, Failure> {
         let expires = moment::now() + JOIN_TOKEN_LIFETIME;
-        match self.ask(&Request::CreateJoinToken { role: None, expires }).await? {
+        match self.request(&Request::CreateJoinToken { role: None, expires }).await? {
             Response::Token { text, .. } => Ok(Zeroizing::new(text)),
             other => Err(unexpected(&other)),
         }
     }
 
     pub async fn remove(&self, node: &str) -> Result<(), Failure> {
-        self.ask(&Request::RemoveNode { node: node.to_owned() }).await.map(drop)
+        self.request(&Request::RemoveNode { node: node.to_owned() }).await.map(drop)
     }
 
     /// The status of a node that is alive and has reported. Until then, the failure is transient.
@@ -193,15 +193,15 @@ impl Cluster {
     }
 
     async fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
-        match self.ask(&Request::Nodes).await? {
+        match self.request(&Request::Nodes).await? {
             Response::Nodes { nodes } => Ok(nodes),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn ask(&self, request: &Request) -> Result<Response, Failure> {
+    async fn request(&self, request: &Request) -> Result<Response, Failure> {
         let session = self.session().await?;
-        Box::pin(session.ask(request)).await
+        Box::pin(session.request(request)).await
     }
 
     async fn session(&self) -> Result<Session, Failure> {
@@ -238,7 +238,7 @@ fn known_node(node: NodeStatus) -> KnownNode {
         id: node.id,
         // The address of an agent has no port.
         address: node.address.parse::<SocketAddr>().map(|address| address.ip()).or_else(|_| node.address.parse()).ok(),
-        is_unused: node.facts.is_none() && !node.votes && node.replicas == 0 && node.keeps.is_empty(),
+        is_unused: node.facts.is_none() && !node.votes && node.replicas == 0 && node.pinned_services.is_empty(),
         name: node.name,
     }
 }

@@ -77,10 +77,10 @@ pub struct Reply {
 }
 
 impl Ssh {
-    /// Connects, and determines how to become root. Nothing prompts unless `can_ask` is set.
-    pub async fn connect(destination: &Destination, args: &NodeAddArgs, can_ask: bool) -> Result<Ssh, Failure> {
+    /// Connects, and determines how to become root. Nothing prompts unless `is_interactive` is set.
+    pub async fn connect(destination: &Destination, args: &NodeAddArgs, is_interactive: bool) -> Result<Ssh, Failure> {
         let directory = private_directory()?;
-        let arguments = arguments(destination, args, &directory.join("control").to_string_lossy(), can_ask);
+        let arguments = arguments(destination, args, &directory.join("control").to_string_lossy(), is_interactive);
         let mut ssh = Ssh { destination: destination.clone(), arguments, directory, privilege: Privilege::Login };
         let no_root = |why: &str| {
             Failure::new(Exit::Unauthorised, format!("cannot become root on {destination}"))
@@ -91,7 +91,7 @@ impl Ssh {
         ssh.privilege = match reply.stdout.trim() {
             "root" => Privilege::Login,
             "sudo" => Privilege::Sudo,
-            "password" if can_ask => {
+            "password" if is_interactive => {
                 let password = terminal::secret(&format!("sudo password on {destination}"))?;
                 // The password is tried separately, because sudo would read the lines of a script as further attempts.
                 let command = format!("{SUDO_WITH_PASSWORD} true");
@@ -194,7 +194,7 @@ fn private_directory() -> Result<PathBuf, Failure> {
     Ok(directory)
 }
 
-fn arguments(destination: &Destination, args: &NodeAddArgs, socket: &str, can_ask: bool) -> Vec<OsString> {
+fn arguments(destination: &Destination, args: &NodeAddArgs, socket: &str, is_interactive: bool) -> Vec<OsString> {
     // No terminal, which would alter the data, and no forwarding of the agent or of X11.
     let mut words: Vec<OsString> = vec!["-T".into(), "-a".into(), "-x".into()];
     let mut add = |flag: &str, value: Option<OsString>| {
@@ -207,7 +207,7 @@ fn arguments(destination: &Destination, args: &NodeAddArgs, socket: &str, can_as
     add("-i", args.ssh_key.clone().map(OsString::from));
     add("-l", destination.user.clone().map(OsString::from));
     add("-p", destination.port.map(|port| port.to_string().into()));
-    let batch = (!can_ask).then_some("BatchMode=yes");
+    let batch = (!is_interactive).then_some("BatchMode=yes");
     for option in args.ssh_options.iter().map(String::as_str).chain(OPTIONS).chain(batch) {
         add("-o", Some(option.into()));
     }
@@ -295,8 +295,8 @@ mod tests {
     #[test]
     fn the_options_of_the_user_come_first_and_the_host_is_never_an_option() {
         let args = NodeAddArgs { ssh_options: vec!["ConnectTimeout=1".to_owned()], ..NodeAddArgs::default() };
-        let line = |can_ask| {
-            let words = arguments(&"anna@web1:2222".parse().unwrap(), &args, "/tmp/s", can_ask);
+        let line = |is_interactive| {
+            let words = arguments(&"anna@web1:2222".parse().unwrap(), &args, "/tmp/s", is_interactive);
             words.iter().map(|word| word.to_str().unwrap()).collect::<Vec<_>>().join(" ")
         };
         assert!(line(true).starts_with("-T -a -x -S /tmp/s -l anna -p 2222 -o ConnectTimeout=1 -o "));

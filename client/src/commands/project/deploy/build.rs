@@ -158,7 +158,7 @@ impl Build {
             rebuild: self.rebuild,
         };
         let mut stream = session.stream(&Request::Build(Box::new(request))).await?;
-        stream.may_rest();
+        stream.allow_long_pauses();
 
         let mut bytes_sent = 0;
         loop {
@@ -237,7 +237,8 @@ impl Build {
 /// Hashes on another thread, so that a large context does not stall the connection.
 async fn read_context(service: ServiceName, build: BuildSpec, directory: PathBuf) -> Result<Context, Failure> {
     let reading = tokio::task::spawn_blocking(move || {
-        let request = orca_source::Request { service: &service, build: &build, directory: &directory, within: None };
+        let request =
+            orca_source::Request { service: &service, build: &build, directory: &directory, checkout_root: None };
         orca_source::read(request).map_err(|SourceError { message, why, fix }| {
             let mut failure = Failure::input(format!("{service}: {message}"));
             failure.why = why;

@@ -8,7 +8,7 @@ pub mod seed;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use orca_compose::Weight;
+use orca_compose::NoteSeverity;
 use orca_model::command::Refusal;
 use orca_model::command::put::PutOutcome;
 use orca_model::id::Generation;
@@ -75,22 +75,23 @@ pub async fn plan(
     let width = output.side_screen(crate::moment::now()).width;
     // These two notes list the host access and the existing data, which a direct deploy handles.
     let is_handled = |key: &str| matches!(key, "services" | "volumes");
-    let important = imported.notes.iter().filter(|note| note.weight != Weight::NotNeeded && !is_handled(&note.key));
+    let important =
+        imported.notes.iter().filter(|note| note.severity != NoteSeverity::NotNeeded && !is_handled(&note.key));
     let important: Vec<_> = important.cloned().collect();
     crate::commands::project::import::notes(&important, width).iter().for_each(|line| output.notice(line));
 
-    let unneeded = imported.notes.iter().filter(|note| note.weight == Weight::NotNeeded);
+    let unneeded = imported.notes.iter().filter(|note| note.severity == NoteSeverity::NotNeeded);
     show_names(output, "not needed in Orca", unneeded.map(|note| note.key.as_str()).collect());
 
     let target = DeployTarget::of(files, options)?;
     let mut allow_host = BTreeSet::new();
     let mut missing = BTreeSet::new();
     let first_plan = target.plan(session).await;
-    for refusal in first_plan.as_ref().err().iter().flat_map(|failure| failure.unfit.iter()) {
+    for refusal in first_plan.as_ref().err().iter().flat_map(|failure| failure.conflicts.iter()) {
         if let Refusal::SecretsMissing { missing: missing_secrets } = refusal {
             let is_known = |name: &&String| converted.value(name).is_some();
             missing.extend(missing_secrets.iter().map(|(_, name)| name).filter(is_known).cloned());
-        } else if let Refusal::HostForbidden { wanted: allowance, .. } = refusal
+        } else if let Refusal::HostForbidden { required_access: allowance, .. } = refusal
             // The next deploy of that cluster.toml would revoke the access again.
             && files.settings.is_none()
         {
@@ -120,7 +121,7 @@ pub async fn plan(
         if used.is_empty() {
             continue;
         }
-        let stored = match session.ask(&Request::ListSecrets { project: project.clone() }).await? {
+        let stored = match session.request(&Request::ListSecrets { project: project.clone() }).await? {
             Response::Secrets { secrets, .. } => secrets,
             other => return Err(unexpected(&other)),
         };
@@ -180,7 +181,7 @@ impl Preparation {
 
         let mut options = DeployOptions { allow_host, seeds, ..options.clone() };
         if !secrets.is_empty() {
-            match session.ask(&Request::SetSecrets { secrets }).await? {
+            match session.request(&Request::SetSecrets { secrets }).await? {
                 // The plan has checked the caller's index, and storing a secret advances it.
                 Response::Done { generation } => options.if_index = options.if_index.map(|_| generation),
                 other => return Err(unexpected(&other)),

@@ -109,7 +109,7 @@ async fn first_blocking_failure(session: &Session, jobs: &[AwaitedJob]) -> Failu
 }
 
 async fn attempts(session: &Session, name: &ServiceName) -> Result<ServiceAttempts, Failure> {
-    match session.ask(&Request::Attempts { service: Some(name.clone()) }).await? {
+    match session.request(&Request::Attempts { service: Some(name.clone()) }).await? {
         Response::Attempts { mut services } if services.len() == 1 => Ok(services.remove(0)),
         other => Err(unexpected(&other)),
     }
@@ -215,7 +215,7 @@ mod tests {
             purpose: AttemptPurpose::Job { due: None },
             revision: Revision(number),
             tries: 1,
-            asked: crate::moment::now(),
+            requested_at: crate::moment::now(),
             attached: false,
             omitted_volumes: Vec::new(),
             replica: None,

@@ -63,7 +63,7 @@ pub fn unlisted(names: &BTreeSet<ServiceName>) -> Option<Text> {
 }
 
 /// A notice about allowances that services lose under the new settings, if any.
-pub fn taken_away(lost: &BTreeMap<ServiceName, BTreeSet<Allowance>>) -> Option<String> {
+pub fn revoked_host_access(lost: &BTreeMap<ServiceName, BTreeSet<Allowance>>) -> Option<String> {
     if lost.is_empty() {
         return None;
     }
@@ -180,7 +180,7 @@ fn replaces(outcome: &ServiceOutcome) -> bool {
 }
 
 fn stops_first(outcome: &ServiceOutcome, spec: &Service) -> bool {
-    spec.is_swapped() || matches!(outcome, ServiceOutcome::Changed { pinned: true, .. })
+    spec.stops_before_replacement() || matches!(outcome, ServiceOutcome::Changed { pinned: true, .. })
 }
 
 fn replaces_one_at_a_time(spec: &Service) -> bool {
@@ -497,12 +497,12 @@ mod tests {
     #[test]
     fn revoked_allowances_are_listed_with_their_services() {
         let allowance = |text: &str| Allowance::from(text.to_owned());
-        assert_eq!(taken_away(&BTreeMap::new()), None);
+        assert_eq!(revoked_host_access(&BTreeMap::new()), None);
         let lost = BTreeMap::from([
             (name("pola/w"), BTreeSet::from([allowance("/srv/share")])),
             (name("shop/db"), BTreeSet::from([allowance("/srv/db"), allowance("network")])),
         ]);
         expect![[r#"cluster.toml no longer allows host access that services use: pola/w (/srv/share), shop/db (/srv/db, network); they keep running, but the next deploy will be refused"#]]
-            .assert_eq(&taken_away(&lost).unwrap());
+            .assert_eq(&revoked_host_access(&lost).unwrap());
     }
 }

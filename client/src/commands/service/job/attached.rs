@@ -71,7 +71,7 @@ pub async fn follow(run: &Run<'_>, number: u64) -> Result<AttemptOutcome, Abando
         }
         result = &mut finishing => result?,
     };
-    if matches!(result, AttemptResult::NotBegun { .. }) {
+    if matches!(result, AttemptResult::NotStarted { .. }) {
         return Ok(AttemptOutcome { result, loss: None });
     }
 
@@ -145,7 +145,7 @@ impl Receiver<'_> {
             Err(failure) => return Ok(StreamEnd::Disconnected(failure.to_string())),
         };
         // The command may not read its input for a long time.
-        stream.may_rest();
+        stream.allow_long_pauses();
         let Stream { mut sender, receiver } = stream;
 
         let attached = Notify::new();

@@ -172,7 +172,7 @@ impl LogReader<'_> {
         let text = format!("{}\n", line.text);
         match line.stream {
             LogStream::Stdout => self.run.output.print(&text),
-            LogStream::Stderr => self.run.output.complain(&text),
+            LogStream::Stderr => self.run.output.print_to_stderr(&text),
         }
     }
 }

@@ -36,7 +36,7 @@ pub fn history(screen: &Screen, job: &ServiceAttempts) -> Vec<Text> {
     let rows = job.attempts.iter().rev().map(|attempt| {
         vec![
             Text::plain(format!("#{}", attempt.number)),
-            Text::plain(moment::date(attempt.asked, &screen.zone)),
+            Text::plain(moment::date(attempt.requested_at, &screen.zone)),
             Text::plain(describe_purpose(attempt)),
             describe_result(screen, attempt),
         ]
@@ -45,7 +45,7 @@ pub fn history(screen: &Screen, job: &ServiceAttempts) -> Vec<Text> {
 
     let lines = job.attempts.iter().rev().map(|attempt| match &attempt.result {
         Some(AttemptResult::Exited { last_lines, .. }) => last_lines.as_slice(),
-        Some(AttemptResult::Cancelled(_) | AttemptResult::NotBegun { .. } | AttemptResult::Unknown { .. }) | None => {
+        Some(AttemptResult::Cancelled(_) | AttemptResult::NotStarted { .. } | AttemptResult::Unknown { .. }) | None => {
             &[]
         }
     });
@@ -71,14 +71,15 @@ fn describe_result(screen: &Screen, attempt: &AttemptStatus) -> Text {
     match (&attempt.result, attempt.ended) {
         (Some(result), Some(ended)) => {
             let style = if result.exit_code() == Some(0) { TextStyle::Green } else { TextStyle::Red };
-            let duration = took(ended.since(attempt.asked));
+            let duration = took(ended.since(attempt.requested_at));
             Text::of(style, result.to_string())
                 .and(TextStyle::Dim, format!(" after {duration}, {} ago", screen.ago(ended)))
         }
         (Some(_) | None, _) => match &attempt.node {
-            Some(node) => {
-                Text::of(TextStyle::Cyan, format!("running on {node} for {}", took(screen.now.since(attempt.asked))))
-            }
+            Some(node) => Text::of(
+                TextStyle::Cyan,
+                format!("running on {node} for {}", took(screen.now.since(attempt.requested_at))),
+            ),
             None => Text::of(TextStyle::Yellow, "waiting to start"),
         },
     }

@@ -91,7 +91,7 @@ impl Run<'_> {
     pub async fn request(&self, request: &Request) -> Result<Response, Failure> {
         let started = Instant::now();
         loop {
-            let failure = match self.session.ask(request).await {
+            let failure = match self.session.request(request).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };

@@ -32,7 +32,7 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | EventKind::ReplicaRecovered
         | EventKind::ProblemCleared
         | EventKind::RunDone => TextStyle::Green,
-        EventKind::ClusterFounded
+        EventKind::ClusterBootstrapped
         | EventKind::NodeAdmitted
         | EventKind::NodeDrained
         | EventKind::NodeRemoved
@@ -52,13 +52,13 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | EventKind::RolloutStarted
         | EventKind::RolloutStep
         | EventKind::ScheduleRan
-        | EventKind::RunAsked
+        | EventKind::RunRequested
         | EventKind::RunStarted
         | EventKind::Executed
         | EventKind::SecretSet
         | EventKind::SecretRemoved
         | EventKind::SecretsRotated
-        | EventKind::DataKeyMade
+        | EventKind::DataKeyCreated
         | EventKind::TokenCreated
         | EventKind::TokenRevoked
         | EventKind::WebhookCreated
@@ -67,7 +67,7 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
         | EventKind::CertificateIssued
         | EventKind::PreviewCreated
         | EventKind::PreviewRemoved
-        | EventKind::BackupMade
+        | EventKind::BackupCreated
         | EventKind::BackupDrilled
         | EventKind::BackupRestored
         | EventKind::BackupKeyUsed => TextStyle::Plain,
@@ -154,7 +154,7 @@ mod tests {
         .assert_eq(&show(&[
             render(alice(), Some("10.0.0.7:51234"), EventKind::Deployed, "created as v1"),
             render(alice(), Some("[fd00::7]:51234"), EventKind::TokenCreated, "token ci made"),
-            render(alice(), None, EventKind::ClusterFounded, "main"),
+            render(alice(), None, EventKind::ClusterBootstrapped, "main"),
             render(Actor::Orca, None, EventKind::RolloutDone, "v1 serves"),
             render(Actor::Orca, Some("10.0.0.9:4"), EventKind::Refused, "an invalid token was used"),
         ]));

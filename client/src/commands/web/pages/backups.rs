@@ -17,7 +17,7 @@ pub fn page(screen: &Screen, list: &BackupList) -> Vec<Section> {
         Some(repository) => Text::plain(repository),
         None => Text::of(TextStyle::Yellow, "No backups are configured. Set `repository` in [backup] of cluster.toml."),
     }];
-    repository.extend(list.unread.iter().map(|why| Text::of(TextStyle::Red, format!("Cannot be read: {why}"))));
+    repository.extend(list.read_errors.iter().map(|why| Text::of(TextStyle::Red, format!("Cannot be read: {why}"))));
     let volumes = list.volumes.iter().map(|volume| volume_row(screen, volume)).collect();
     let mut sections = vec![
         Section { title: "Repository", blocks: vec![Block::Lines(repository)] },
@@ -68,7 +68,10 @@ fn with_record<B>(screen: &Screen, mut cells: Vec<Text>, record: &Record<B>) -> 
     cells.push(record.drill.as_ref().map_or_else(|| dim("none"), |drill| backup::drill(screen, drill)));
     let mut notes = Vec::new();
     if let Some(failure) = &record.failure {
-        notes.push(Text::of(TextStyle::Red, format!("backup failed {} ago: {}", screen.ago(failure.at), failure.why)));
+        notes.push(Text::of(
+            TextStyle::Red,
+            format!("backup failed {} ago: {}", screen.ago(failure.at), failure.reason),
+        ));
     }
     if record.lost {
         notes.push(Text::of(TextStyle::Red, "not yet restored after the cluster was recreated from its saved state"));
@@ -92,8 +95,8 @@ mod tests {
             snapshots: Vec::new(),
         };
         let repository = Some("/mnt/backups".to_owned());
-        let unread = vec!["n2 is not connected".to_owned()];
-        let list = BackupList { repository, volumes: vec![volume], states: Vec::new(), unread };
+        let read_errors = vec!["n2 is not connected".to_owned()];
+        let list = BackupList { repository, volumes: vec![volume], states: Vec::new(), read_errors };
         expect![[r#"
             /mnt/backups
             Cannot be read: n2 is not connected

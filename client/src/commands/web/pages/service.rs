@@ -42,7 +42,7 @@ pub fn page(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> S
     ServiceDetails {
         summary: state_label(service).and(TextStyle::Plain, ready).and(TextStyle::Dim, source),
         urls: status::urls(service, nodes),
-        replicas: (!service.job).then_some(service.wanted),
+        replicas: (!service.job).then_some(service.desired_replicas),
         current: diagnosis(service).into_iter().chain(rollout(screen, nodes, service)).collect(),
         sections,
     }
@@ -67,7 +67,7 @@ fn rollout(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Op
         *ready.entry(replica.revision).or_default() += usize::from(replica.phase == Phase::Ready && !replica.leaving);
     }
     let verb = if rollout.back { "Rolling back to" } else { "Rolling out" };
-    let reason = rollout.because.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+    let reason = rollout.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
     let mut lines = vec![Text::plain(format!("{verb} {} for {}{reason}", rollout.to, screen.ago(rollout.started)))];
     for (revision, number) in &ready {
         lines.push(Text::plain(format!("{revision}: {}", count(*number as u64, "ready replica"))));
@@ -75,7 +75,7 @@ fn rollout(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Op
     lines.extend(status::waits(screen, nodes, service).into_iter().map(|reason| dim(format!("Waiting {reason}"))));
     let mut blocks = vec![Block::Lines(lines)];
     // A revision that only scales or reroutes has no replicas of its own.
-    blocks.extend(ready.get(&rollout.to).map(|done| Block::Progress { done: *done, total: service.wanted }));
+    blocks.extend(ready.get(&rollout.to).map(|done| Block::Progress { done: *done, total: service.desired_replicas }));
     Some(Section { title: "Rollout", blocks })
 }
 

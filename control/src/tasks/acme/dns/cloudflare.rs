@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 const API: &str = "https://api.cloudflare.com/client/v4";
-const LIMITS: Limits = Limits { within: Duration::from_secs(30), bytes: 1 << 20 };
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(30), bytes: 1 << 20 };
 /// The lowest TTL that every plan accepts.
 const TTL: u32 = 60;
 /// The error codes for a record that already exists with the same content.

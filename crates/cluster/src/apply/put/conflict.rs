@@ -30,7 +30,7 @@ pub(super) fn find_conflicts(rules: Rules, state: &State, put: &PutServices, sco
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
         let secrets = match rules {
-            Rules::First => spec.secrets_at_first(),
+            Rules::First => spec.env_and_registry_secrets(),
             Rules::Current => spec.secrets().into_iter().chain(spec.build_secrets()).collect(),
         };
         for secret in secrets {
@@ -104,7 +104,7 @@ pub fn conflicts_of(refusal: &Refusal) -> &[Refusal] {
         | Refusal::SecretsMissing { .. } => std::slice::from_ref(refusal),
         Refusal::NoService(_)
         | Refusal::NoRevision { .. }
-        | Refusal::NothingBefore(_)
+        | Refusal::NoEarlierRevision(_)
         | Refusal::NoSecret(_)
         | Refusal::SecretInUse { .. }
         | Refusal::NoToken(_)
@@ -113,18 +113,18 @@ pub fn conflicts_of(refusal: &Refusal) -> &[Refusal] {
         | Refusal::JoinTokenUsed { .. }
         | Refusal::JoinTokenExpired
         | Refusal::LastServer(_)
-        | Refusal::Moved { .. }
+        | Refusal::StalePlan { .. }
         | Refusal::Busy { .. }
         | Refusal::CannotScale { .. }
         | Refusal::CannotRun { .. }
         | Refusal::Removing(_)
         | Refusal::NothingToPromote(_)
-        | Refusal::SecretMoved { .. }
+        | Refusal::SecretVersionConflict { .. }
         | Refusal::NoDataKey(_)
         | Refusal::DataKeyTaken(_)
         | Refusal::NoOrder { .. }
-        | Refusal::Founded
-        | Refusal::TooMuch(_)
+        | Refusal::AlreadyBootstrapped
+        | Refusal::LimitExceeded(_)
         | Refusal::LastAdmin
         | Refusal::NoWebhook(_)
         | Refusal::WebhookTaken(_)

@@ -17,20 +17,24 @@ pub fn forbidden(state: &State, put: &PutServices) -> Vec<Refusal> {
     let mut refusals = Vec::new();
     for (label, spec) in &put.services {
         let service = ServiceName::new(put.project.clone(), label.clone());
-        let denied: Vec<Allowance> = settings.forbids(spec).into_iter().map(Allowance::from).collect();
+        let denied: Vec<Allowance> = settings.forbidden_access(spec).into_iter().map(Allowance::from).collect();
         if denied.is_empty()
             || matches!(preview_service(state, put, &service, spec), Ok(ServiceOutcome::Unchanged { .. }))
         {
             continue;
         }
-        refusals.extend(denied.into_iter().map(|wanted| Refusal::HostForbidden { service: service.clone(), wanted }));
+        refusals.extend(
+            denied
+                .into_iter()
+                .map(|required_access| Refusal::HostForbidden { service: service.clone(), required_access }),
+        );
     }
 
     refusals
 }
 
 /// Allowances that new settings revoke from existing services, except those that this put changes or removes.
-pub fn taken_away(
+pub fn revoked_host_access(
     state: &State,
     settings: &Settings,
     put: Option<&PutServices>,
@@ -43,7 +47,7 @@ pub fn taken_away(
             Some((None, true)) => continue,
             Some((None, false)) | None => deployed.spec(),
         };
-        let allowances = state.settings.takes_away(settings, spec);
+        let allowances = state.settings.revoked_access(settings, spec);
         if !allowances.is_empty() {
             revoked.insert(name.clone(), allowances);
         }

@@ -30,7 +30,7 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
             Refusal::PortTaken { service, port, owner } => {
                 let at = KeyPath::of("expose").key(port.to_string());
                 let message = format!("`{port}` is already exposed by `{owner}`");
-                add_error(service, Kind::Conflict, at, message, Exposure::ELSEWHERE.to_owned());
+                add_error(service, Kind::Conflict, at, message, Exposure::PORT_CONFLICT_HINT.to_owned());
             }
             Refusal::HostOfCluster { service, host } => {
                 let message = format!("`{host}` is the host name of this cluster's API");
@@ -43,7 +43,7 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
                     hint.to_owned(),
                 );
             }
-            Refusal::HostTaken { service, host, owner, held: claimed_host } => {
+            Refusal::HostTaken { service, host, owner, owner_host: claimed_host } => {
                 let (at, message) = match **host {
                     Host::Any => (
                         KeyPath::of("routes"),
@@ -59,7 +59,7 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
                 let hint = "give it a domain of its own, or deploy it with a token that is not limited to a project";
                 add_error(service, Kind::Conflict, at, message, hint.to_owned());
             }
-            Refusal::HostForbidden { service, wanted: allowance } => {
+            Refusal::HostForbidden { service, required_access: allowance } => {
                 let Some(spec) = project.services.get(&service.service) else { continue };
                 let at = match allowance {
                     Allowance::Privileged => KeyPath::of("privileged"),
@@ -76,7 +76,7 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
                     }
                 };
                 let message =
-                    format!("`{}` needs {}, which this cluster does not allow", service.service, allowance.in_words());
+                    format!("`{}` needs {}, which this cluster does not allow", service.service, allowance.describe());
                 add_error(service, Kind::Value, at, message, allow(allowance));
             }
             Refusal::NoDependency { service, needs } => {
@@ -90,7 +90,7 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
                 add_error(service, Kind::Value, at, message, WILDCARD_HINT.to_owned());
             }
             Refusal::TooLong { service, too_long } => {
-                add_error(service, Kind::Value, too_long.place(), too_long.to_string(), TooLong::HINT.to_owned());
+                add_error(service, Kind::Value, too_long.key_path(), too_long.to_string(), TooLong::HINT.to_owned());
             }
             Refusal::SecretsMissing { missing } => {
                 for (service, secret) in missing {
@@ -102,7 +102,7 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
             }
             Refusal::NoService(_)
             | Refusal::NoRevision { .. }
-            | Refusal::NothingBefore(_)
+            | Refusal::NoEarlierRevision(_)
             | Refusal::NoSecret(_)
             | Refusal::SecretInUse { .. }
             | Refusal::NoToken(_)
@@ -111,18 +111,18 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
             | Refusal::JoinTokenUsed { .. }
             | Refusal::JoinTokenExpired
             | Refusal::LastServer(_)
-            | Refusal::Moved { .. }
+            | Refusal::StalePlan { .. }
             | Refusal::Busy { .. }
             | Refusal::CannotScale { .. }
             | Refusal::CannotRun { .. }
             | Refusal::Removing(_)
             | Refusal::NothingToPromote(_)
-            | Refusal::SecretMoved { .. }
+            | Refusal::SecretVersionConflict { .. }
             | Refusal::NoDataKey(_)
             | Refusal::DataKeyTaken(_)
             | Refusal::NoOrder { .. }
-            | Refusal::Founded
-            | Refusal::TooMuch(_)
+            | Refusal::AlreadyBootstrapped
+            | Refusal::LimitExceeded(_)
             | Refusal::Preview(_)
             | Refusal::LastAdmin
             | Refusal::NoWebhook(_)

@@ -29,7 +29,7 @@ impl Change<'_> {
             prune: _,
             replace: _,
             if_generation: _,
-            recalls: _,
+            cancels_removal: _,
             images: _,
             built,
             resolved,

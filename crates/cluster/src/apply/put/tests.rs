@@ -24,7 +24,7 @@ pub(crate) fn put(name: &str, text: &str) -> PutServices {
         replace: true,
         if_generation: None,
         settings: None,
-        recalls: true,
+        cancels_removal: true,
         addresses: true,
         images: BTreeMap::new(),
         built: BTreeMap::new(),
@@ -245,7 +245,7 @@ fn unlisted_services_are_pruned_or_reported() {
 
     let outcome = preview(&state, &kept, CallerScope::Cluster).unwrap();
     assert_eq!((&outcome.unlisted, outcome.services.len(), outcome.changes_anything()), (&names, 1, false));
-    assert!(outcome.of_picked().unlisted.is_empty());
+    assert!(outcome.without_unlisted().unlisted.is_empty());
     let outcome = preview(&state, &pruned, CallerScope::Cluster).unwrap();
     assert!(outcome.unlisted.is_empty());
     assert!(names.iter().all(|name| outcome.services[name] == ServiceOutcome::Removed));
@@ -270,15 +270,15 @@ fn a_tag_that_resolves_to_another_image_is_a_change() {
     let text = "[[service]]\nname = \"web\"\nimage = \"web:latest\"\n";
     let name: ServiceName = "shop/web".parse().unwrap();
     let mut state = State::default();
-    assert!(put("shop", text).images_that_may_have_moved(&state).is_empty(), "the service is not deployed yet");
+    assert!(put("shop", text).mutable_image_names(&state).is_empty(), "the service is not deployed yet");
     apply_put(&mut state, put("shop", text));
     let unchanged = put("shop", text);
-    assert!(unchanged.images_that_may_have_moved(&state).is_empty(), "the digest is not known yet");
+    assert!(unchanged.mutable_image_names(&state).is_empty(), "the digest is not known yet");
     let digest = Some(old.clone());
     state.services.get_mut(&name).unwrap().revisions.get_mut(&Revision(1)).unwrap().digest = digest;
-    assert_eq!(unchanged.images_that_may_have_moved(&state), ["web:latest"].into());
+    assert_eq!(unchanged.mutable_image_names(&state), ["web:latest"].into());
     let other_tag = put("shop", &text.replace("latest", "2"));
-    assert!(other_tag.images_that_may_have_moved(&state).is_empty(), "a different tag is a change in any case");
+    assert!(other_tag.mutable_image_names(&state).is_empty(), "a different tag is a change in any case");
 
     let local = |id: &str, digests: &[&str]| {
         let digests = digests.iter().map(|digest| (*digest).to_owned()).collect();
@@ -288,12 +288,12 @@ fn a_tag_that_resolves_to_another_image_is_a_change() {
     };
     for mut same in [local(&old, &[]), local(&new, &[&old]), put("shop", text)] {
         assert!(matches!(first_outcome(&state, &same), ServiceOutcome::Unchanged { .. }));
-        same.forget_images_that_stayed(&state);
+        same.retain_changed_images(&state);
         assert!(same.images.is_empty());
     }
     let mut moved = local(&new, &[]);
     let reported = moved.images.clone();
-    moved.forget_images_that_stayed(&state);
+    moved.retain_changed_images(&state);
     assert_eq!(moved.images, reported);
     let expected = ServiceOutcome::Changed {
         from: Revision(1),
@@ -336,17 +336,17 @@ fn forbidden_host_access_is_refused_unless_the_service_is_unchanged() {
         PutServices { settings: Some(Box::new(settings_allowing(&["/opt"]))), ..put("blog", &mounting("/opt")) };
     let outcome = preview(&state, &narrower, CallerScope::Cluster).unwrap();
     let revoked = BTreeMap::from([(crate::apply::service::tests::web(), BTreeSet::from(["/srv/a".to_owned().into()]))]);
-    assert_eq!(outcome.taken_away, revoked);
-    assert_eq!(taken_away(&state, &settings_allowing(&[]), None), revoked);
-    assert!(taken_away(&state, &settings_allowing(&["/srv/a"]), None).is_empty());
+    assert_eq!(outcome.revoked_host_access, revoked);
+    assert_eq!(revoked_host_access(&state, &settings_allowing(&[]), None), revoked);
+    assert!(revoked_host_access(&state, &settings_allowing(&["/srv/a"]), None).is_empty());
     let unchanged =
         PutServices { settings: Some(Box::new(settings_allowing(&[]))), ..put("shop", &mounting("/srv/a")) };
     assert!(forbidden(&state, &unchanged).is_empty());
-    assert_eq!(preview(&state, &unchanged, CallerScope::Cluster).unwrap().taken_away, revoked);
+    assert_eq!(preview(&state, &unchanged, CallerScope::Cluster).unwrap().revoked_host_access, revoked);
     // A service that stops using the allowance is not affected.
     let without = PutServices {
         settings: Some(Box::new(settings_allowing(&[]))),
         ..put("shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n")
     };
-    assert!(preview(&state, &without, CallerScope::Cluster).unwrap().taken_away.is_empty());
+    assert!(preview(&state, &without, CallerScope::Cluster).unwrap().revoked_host_access.is_empty());
 }

@@ -55,7 +55,7 @@ impl World {
 
     /// The command that carries out the next step of the rotation of the global secrets.
     fn next(&self) -> Command {
-        match self.state.next_of_rotation(&Scope::Global, NOW, BYTES_MAX) {
+        match self.state.next_rotation_step(&Scope::Global, NOW, BYTES_MAX) {
             RotationStep::NewKey { version } => {
                 let id = DataKeyId { scope: Scope::Global, version };
                 Command::NewDataKey { key: data_key(id), rotates: true }
@@ -126,7 +126,7 @@ fn a_rotation_resumes_after_an_interruption_at_any_step() {
         assert_eq!(world.versions(&shop()), [1]);
         let kinds: Vec<EventKind> = world.state.events.iter().map(|event| event.kind).collect();
         let count = |expected| kinds.iter().filter(|kind| **kind == expected).count();
-        assert_eq!((count(EventKind::SecretsRotated), count(EventKind::DataKeyMade)), (1, 3), "{kinds:?}");
+        assert_eq!((count(EventKind::SecretsRotated), count(EventKind::DataKeyCreated)), (1, 3), "{kinds:?}");
     }
 }
 
@@ -144,7 +144,7 @@ fn a_secret_set_during_a_rotation_keeps_its_value_and_its_key() {
     assert_eq!((record.version, record.value.value.bytes.0.len()), (2, 50));
 
     let early = Command::FinishRotation { key: DataKeyId { scope: Scope::Global, version: 2 } };
-    assert!(matches!(world.apply(early.clone()), Applied::Refused(Refusal::SecretMoved { .. })));
+    assert!(matches!(world.apply(early.clone()), Applied::Refused(Refusal::SecretVersionConflict { .. })));
     while !world.step() {}
     assert_eq!(world.versions(&Scope::Global), [2]);
     assert!(matches!(world.apply(early), Applied::Unchanged { .. }), "finishing is idempotent");
@@ -166,7 +166,7 @@ fn an_expired_key_is_used_for_neither_sealing_nor_rotation() {
     let later = Timestamp(1) + DATA_KEY_AGE_MAX;
     let id = |now| world.state.sealing_key(&Scope::Global, now).map(|key| key.id.version);
     assert_eq!((id(NOW), id(later)), (Some(2), None));
-    assert_eq!(world.state.next_of_rotation(&Scope::Global, later, BYTES_MAX), RotationStep::NewKey { version: 3 });
+    assert_eq!(world.state.next_rotation_step(&Scope::Global, later, BYTES_MAX), RotationStep::NewKey { version: 3 });
     assert_eq!(world.state.sealing_key(&key.scope, NOW), Some(&data_key(DataKeyId { version: 2, ..key })));
     assert_eq!((world.state.sealing_key(&Scope::Cluster, NOW), world.state.next_data_key(&Scope::Cluster)), (None, 1));
 }

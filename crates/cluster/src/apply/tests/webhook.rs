@@ -95,12 +95,12 @@ impl World {
     /// Completes the pending push.
     fn finish(&mut self, at: u64, ending: PushOutcome) {
         let Pending { since, commit } = self.webhook().progress.pending.clone().unwrap();
-        let handled = Handled { at: Timestamp(0), commit, ending, outcome: String::new() };
+        let handled = PushResult { at: Timestamp(0), commit, ending, outcome: String::new() };
         self.apply(at, WebhookUpdate::Finish { id: Some(self.id.clone()), since: Some(since), handled });
     }
 
     fn receive_push(&mut self, at: u64, delivery: &str, push: Push) -> bool {
-        let update = WebhookUpdate::Take { id: self.id.clone(), delivery: Some(delivery.to_owned()), push };
+        let update = WebhookUpdate::AcceptPush { id: self.id.clone(), delivery: Some(delivery.to_owned()), push };
         matches!(self.apply(at, update), Applied::Done { .. })
     }
 
@@ -277,7 +277,7 @@ fn finishing_an_earlier_commit_does_not_make_it_the_newest() {
         assert!(world.receive_push(MINUTE, "push 2", first.clone()));
         assert!(world.receive_push(2 * MINUTE, "push 3", push(2, 3)));
         let commit = Some(first.commit.clone());
-        let handled = Handled { at: Timestamp(0), commit, ending: PushOutcome::Failed, outcome: String::new() };
+        let handled = PushResult { at: Timestamp(0), commit, ending: PushOutcome::Failed, outcome: String::new() };
         let id = Some(world.id.clone());
         let since = Some(Timestamp(MINUTE));
         world.apply(3 * MINUTE, WebhookUpdate::Finish { id, since, handled });
@@ -342,7 +342,7 @@ fn a_push_to_an_unreadable_repository_stays_pending_and_is_reported_once() {
     let mut world = World::new();
     assert!(world.receive_push(MINUTE, "a", push(1, 2)));
     let outcome = "the host is away".to_owned();
-    let handled = Handled { at: Timestamp(0), commit: None, ending: PushOutcome::Failed, outcome };
+    let handled = PushResult { at: Timestamp(0), commit: None, ending: PushOutcome::Failed, outcome };
 
     for later in 1..4 {
         let id = Some(world.id.clone());
@@ -363,7 +363,7 @@ fn the_push_history_is_bounded_and_older_commits_are_recognized_by_time() {
     let progress = &world.webhook().progress;
     assert!(progress.deliveries.len() <= DELIVERIES_MAX && progress.commits.len() <= COMMITS_MAX);
     assert_eq!(
-        world.webhook().judge(Some("again"), &push(3, 4), Timestamp(0), ClusterVersion::V2),
+        world.webhook().check_push(Some("again"), &push(3, 4), Timestamp(0), ClusterVersion::V2),
         Err(Ignored::Older)
     );
 }
@@ -372,7 +372,7 @@ fn finish_update(since: u64, number: u32, ending: PushOutcome) -> WebhookUpdate 
     WebhookUpdate::Finish {
         id: Some("abcd2345".parse().unwrap()),
         since: Some(Timestamp(since)),
-        handled: Handled { at: Timestamp(0), commit: Some(commit(number)), ending, outcome: "deployed".to_owned() },
+        handled: PushResult { at: Timestamp(0), commit: Some(commit(number)), ending, outcome: "deployed".to_owned() },
     }
 }
 
@@ -400,12 +400,12 @@ fn a_push_that_arrives_during_a_sync_stays_pending() {
 fn only_descendant_commits_are_deployed_unless_a_user_requests_a_sync() {
     use Relation::{First, Follows, Precedes, Rewritten, Same};
     for relation in [First, Same, Follows, Precedes, Rewritten] {
-        assert!(is_due(SyncTrigger::Person, relation, false).is_ok());
+        assert!(check_deploy_needed(SyncTrigger::Manual, relation, false).is_ok());
         let is_new = matches!(relation, First | Follows);
-        assert_eq!(is_due(SyncTrigger::Push, relation, true).is_ok(), is_new);
-        assert_eq!(is_due(SyncTrigger::Poll, relation, false).is_ok(), is_new);
+        assert_eq!(check_deploy_needed(SyncTrigger::Push, relation, true).is_ok(), is_new);
+        assert_eq!(check_deploy_needed(SyncTrigger::Poll, relation, false).is_ok(), is_new);
     }
-    assert!(is_due(SyncTrigger::Poll, Same, true).is_ok(), "a missing prerequisite may exist by now");
+    assert!(check_deploy_needed(SyncTrigger::Poll, Same, true).is_ok(), "a missing prerequisite may exist by now");
 }
 
 fn services_file(names: &[&str]) -> String {
@@ -441,7 +441,7 @@ fn set_gitops(repo: &str, path: Option<&str>) -> Command {
 
 fn finish_poll(number: u32) -> Command {
     let outcome = "deployed".to_owned();
-    let handled = Handled { at: Timestamp(0), commit: Some(commit(number)), ending: PushOutcome::Done, outcome };
+    let handled = PushResult { at: Timestamp(0), commit: Some(commit(number)), ending: PushOutcome::Done, outcome };
     Command::Webhook(Box::new(WebhookUpdate::Finish { id: None, since: None, handled }))
 }
 
@@ -464,7 +464,7 @@ fn changing_the_polled_repository_or_directory_resets_the_progress() {
     for (repo, path) in [("a/c", None), ("a/c", Some("prod"))] {
         assert_eq!(polled_head(&state), Some(hex(1)));
         apply(&mut state, set_gitops(repo, path));
-        apply(&mut state, Command::Webhook(Box::new(WebhookUpdate::Ask { id: None })));
+        apply(&mut state, Command::Webhook(Box::new(WebhookUpdate::RequestSync { id: None })));
         assert_eq!(polled_head(&state), None);
         apply(&mut state, finish_poll(1));
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use orca_model::backup::{VolumeName, WHY_LENGTH_MAX};
+use orca_model::backup::{FAILURE_MESSAGE_LENGTH_MAX, VolumeName};
 use orca_model::command::volume::{NewCopy, VolumeRefusal};
 use orca_model::command::{Detail, Refusal};
 use orca_model::event::EventKind;
@@ -96,7 +96,7 @@ impl Change<'_> {
         }
 
         let volumes: Vec<String> = current.destinations.keys().map(ToString::to_string).collect();
-        let cause: String = cause.chars().take(WHY_LENGTH_MAX).collect();
+        let cause: String = cause.chars().take(FAILURE_MESSAGE_LENGTH_MAX).collect();
         let text = format!("cannot move {} to {}: {cause}", volumes.join(", "), self.state.node_name(current.to));
         self.emit(EventKind::VolumeMoveFailed, None, text);
         self.end_volume_move();

@@ -107,7 +107,7 @@ fn a_start_during_the_final_copy_is_refused_and_a_stop_outlasts_the_move() {
     fixture.update(VolumeUpdate::FinishMove { id: 7 }).unwrap();
     assert_eq!(fixture.stopped(), [false, true]);
     // The leader may not have learned that the switch was committed.
-    fixture.update(VolumeUpdate::AbortMove { id: 7, why: "timeout".to_owned() }).unwrap();
+    fixture.update(VolumeUpdate::AbortMove { id: 7, reason: "timeout".to_owned() }).unwrap();
     assert_eq!(fixture.copies(), (fixture.to, 2, (fixture.from, RetainedReason::Superseded, false)));
 }
 
@@ -115,14 +115,14 @@ fn a_start_during_the_final_copy_is_refused_and_a_stop_outlasts_the_move() {
 fn a_container_placed_during_the_final_copy_prevents_the_switch() {
     let mut fixture = MoveFixture::new();
     fixture.step(Step::Place { service: db(), node: fixture.from });
-    fixture.step(Step::Forget { replica: orca_model::id::ReplicaId(fixture.state.replicas_made) });
+    fixture.step(Step::Forget { replica: orca_model::id::ReplicaId(fixture.state.replicas_created) });
     assert!(fixture.update(VolumeUpdate::FinishMove { id: 7 }).unwrap_err().contains("during the final copy"));
 }
 
 #[test]
 fn an_aborted_move_starts_the_services_on_the_old_copy_and_cannot_be_finished_later() {
     let mut fixture = MoveFixture::new();
-    fixture.update(VolumeUpdate::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
+    fixture.update(VolumeUpdate::AbortMove { id: 7, reason: "the leader was lost".to_owned() }).unwrap();
     assert_eq!(fixture.update(VolumeUpdate::FinishMove { id: 7 }), Err("the move was cancelled".to_owned()));
     assert_eq!(fixture.stopped(), [false, false]);
     assert_eq!(fixture.copies(), (fixture.from, 1, (fixture.to, RetainedReason::Incomplete, true)));
@@ -155,8 +155,8 @@ fn a_volume_in_use_is_removed_only_if_it_has_no_data_and_is_as_the_user_saw_it()
 fn a_service_counts_as_restarting_until_it_has_a_new_replica_even_if_another_move_begins() {
     let mut fixture = MoveFixture::new();
     fixture.step(Step::Place { service: db(), node: fixture.from });
-    fixture.step(Step::Drain { replica: orca_model::id::ReplicaId(fixture.state.replicas_made) });
-    fixture.update(VolumeUpdate::AbortMove { id: 7, why: "the leader was lost".to_owned() }).unwrap();
+    fixture.step(Step::Drain { replica: orca_model::id::ReplicaId(fixture.state.replicas_created) });
+    fixture.update(VolumeUpdate::AbortMove { id: 7, reason: "the leader was lost".to_owned() }).unwrap();
     let report: ServiceName = "shop/report".parse().unwrap();
     fixture.step(Step::Place { service: report.clone(), node: fixture.from });
     assert_eq!(fixture.state.restarting_after_move(), BTreeSet::from([db()]), "its old replica is still stopping");

@@ -39,7 +39,7 @@ fn update<'a>(state: &'a State, put: &PutServices, name: ServiceName, new: &'a S
     if may_move_data(deployed.spec(), new) {
         return Some(ImageUpdate { name, old: Some(deployed.spec()), new });
     }
-    if put.moved(state, &name, deployed, new).is_some() {
+    if put.find_changed_image(state, &name, deployed, new).is_some() {
         return Some(ImageUpdate { name, old: None, new });
     }
 

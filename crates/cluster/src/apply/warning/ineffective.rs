@@ -115,11 +115,11 @@ impl Warnings {
         }
 
         // A single replica may be replaced stop-first because of a volume in its image.
-        let is_never_held = deploy.hold != Deploy::HOLD && !spec.is_swapped() && spec.replicas > 1;
+        let is_never_held = deploy.hold != Deploy::HOLD && !spec.stops_before_replacement() && spec.replicas > 1;
         self.ignored(is_never_held, "deploy.hold_secs", "new replicas start before the old ones stop");
         if deploy.websocket_drain != Deploy::WEBSOCKET_DRAIN && !deploy.websocket_drain.is_zero() {
             let key = "deploy.websocket_drain_secs";
-            if spec.is_swapped() {
+            if spec.stops_before_replacement() {
                 self.ignored(true, key, "the old replica stops first, so its WebSockets are closed immediately");
             } else if deploy.websocket_drain > deploy.drain_timeout {
                 self.0.push(format!("`{key}` is never reached: `deploy.drain_timeout_secs` is shorter"));
@@ -145,7 +145,7 @@ impl Warnings {
 
     fn edge(&mut self, spec: &Service) {
         let edge = &spec.edge;
-        let is_single = edge.sticky != Sticky::Off && spec.keeps_data();
+        let is_single = edge.sticky != Sticky::Off && spec.writes_named_volume();
         self.ignored(is_single, "sticky", "a service with a writable named volume has only one replica");
         for allowed in &edge.allow {
             let is_denied = edge.deny.iter().any(|denied| denied.contains(allowed));

@@ -96,7 +96,7 @@ impl Demand {
 
 impl RequestCounts {
     pub fn of(view: View<'_>, name: &ServiceName) -> RequestCounts {
-        let reachable = view.inventory.all().filter(|(node, _)| !view.inventory.is_silent(*node, view.now));
+        let reachable = view.inventory.all().filter(|(node, _)| !view.inventory.is_unreachable(*node, view.now));
         let counts = reachable.map(|(node, observed)| {
             let traffic = &observed.traffic;
             // A node reports a changed counter within the interval, so an older report still holds for that time.
@@ -141,7 +141,7 @@ impl CpuHistory {
             let report = view.inventory.replica(placement.node, id).filter(|report| {
                 is_warm(report.phase, view.now.since(report.since), warm.get(&id) == Some(&report.restarts))
                     && report.usage.memory.0 > 0
-                    && !view.inventory.is_silent(placement.node, view.now)
+                    && !view.inventory.is_unreachable(placement.node, view.now)
             });
             let Some(report) = report else {
                 usage.uncertain += 1;

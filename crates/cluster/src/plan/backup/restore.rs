@@ -8,12 +8,12 @@ use orca_model::backup::{Snapshot, VolumeName, set};
 use orca_model::desired::Workload;
 use orca_model::desired::drill::Check;
 use orca_model::id::{NodeId, ServiceName};
-use orca_model::spec::Preparation;
+use orca_model::spec::ServiceBackup;
 use orca_model::state::State;
 use orca_model::state::backups::declared_name;
 use orca_model::volume::VolumeStatus;
 
-use super::{BackupObstacle, users};
+use super::{BackupBlocker, users};
 use crate::desired::workload;
 
 /// How long the data that a restore replaces is kept.
@@ -28,16 +28,16 @@ pub struct Restore {
 }
 
 /// Plans the restore of a service on `node`. The default is the node of its volumes, or the only possible one if that is gone.
-pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<Restore, BackupObstacle> {
-    let deployed = state.services.get(name).ok_or_else(|| BackupObstacle::NoService(name.clone()))?;
+pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<Restore, BackupBlocker> {
+    let deployed = state.services.get(name).ok_or_else(|| BackupBlocker::NoService(name.clone()))?;
     let mut volumes = state.backed_up_volumes(name);
     if volumes.is_empty() {
-        return Err(BackupObstacle::NoVolume(name.clone()));
+        return Err(BackupBlocker::NoVolume(name.clone()));
     }
     let home = |volume: &VolumeName| state.volume_home(&volume.project, &volume.volume);
     volumes.retain(|volume| home(volume).is_some());
     if volumes.is_empty() {
-        return Err(BackupObstacle::NoHome(name.clone()));
+        return Err(BackupBlocker::NoHome(name.clone()));
     }
     let pinned = deployed.spec().placement.node.as_ref().map(ToString::to_string);
     let is_possible = |id: &NodeId| pinned.as_ref().is_none_or(|pinned| *pinned == state.node_name(*id));
@@ -45,20 +45,20 @@ pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<R
         state.nodes.keys().copied().filter(|id| !state.is_witness(*id)).filter(is_possible).collect();
     let only = if let [only] = possible[..] { Some(only) } else { None };
     let node = node.or_else(|| volumes.iter().filter_map(home).find(|home| state.nodes.contains_key(home))).or(only);
-    let node = node.filter(|node| !state.is_witness(*node)).ok_or_else(|| BackupObstacle::NoNode(name.clone()))?;
+    let node = node.filter(|node| !state.is_witness(*node)).ok_or_else(|| BackupBlocker::NoNode(name.clone()))?;
 
     let is_elsewhere = |volume: &VolumeName| home(volume).is_some_and(|home| home != node);
     let is_movable = |volume: &VolumeName| volumes.contains(volume) && state.volumes.contains_key(volume);
     // A volume that is lost anyway does not prevent the restore of the others.
     let stays =
-        |volume: &VolumeName| is_elsewhere(volume) && !is_movable(volume) && state.backup_hindrance(volume).is_none();
+        |volume: &VolumeName| is_elsewhere(volume) && !is_movable(volume) && state.backup_skip_reason(volume).is_none();
     if let Some(volume) = state.volumes_of(name).into_iter().find(stays) {
-        return Err(BackupObstacle::Immovable(volume));
+        return Err(BackupBlocker::Immovable(volume));
     }
     // A service whose volumes are on two nodes can run on neither.
     let shared = state.volume_group(&volumes).volumes.into_iter().find(stays);
     if let Some(volume) = shared.filter(|_| volumes.iter().any(is_elsewhere)) {
-        return Err(BackupObstacle::Shared(volume));
+        return Err(BackupBlocker::Shared(volume));
     }
     let lacks_data = |volume: &VolumeName| {
         let status = state.volumes.get(volume).map(|record| record.status);
@@ -70,13 +70,13 @@ pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<R
 
 impl Restore {
     /// The services to stop and start again.
-    pub fn stops(&self, state: &State) -> Result<Vec<ServiceName>, BackupObstacle> {
+    pub fn stops(&self, state: &State) -> Result<Vec<ServiceName>, BackupBlocker> {
         let mut stops = Vec::new();
         for name in users(state, &self.volumes) {
             let Some(deployed) = state.services.get(&name) else { continue };
             // A rollout that waits for a volume cannot finish before the restore.
             if deployed.rollout.is_some() && self.required.is_empty() {
-                return Err(BackupObstacle::Busy(name));
+                return Err(BackupBlocker::Busy(name));
             }
             if !deployed.stopped && deployed.removal.is_none() {
                 stops.push(name);
@@ -164,7 +164,7 @@ pub fn check(state: &State, name: &ServiceName) -> Option<Check> {
 
     Some(Check {
         command: backup.check.clone(),
-        timeout: backup.check_timeout.unwrap_or(Preparation::CHECK_TIMEOUT),
+        timeout: backup.check_timeout.unwrap_or(ServiceBackup::CHECK_TIMEOUT),
         container,
         env: env.collect(),
         resources: spec.resources,
@@ -240,7 +240,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
             added: 1,
             resized: Vec::new(),
             copied: CopyConsistency::Frozen,
-            why: None,
+            reason: None,
             origin: None,
         }
     }
@@ -259,7 +259,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
     fn a_forced_restore_does_not_separate_the_volumes_of_another_service() {
         let mut state = two_nodes();
         assert_eq!(plan(&state, &db(), None).unwrap().required, BTreeSet::new());
-        assert_eq!(plan(&state, &db(), Some(NodeId(2))), Err(BackupObstacle::Shared(volume("out"))));
+        assert_eq!(plan(&state, &db(), Some(NodeId(2))), Err(BackupBlocker::Shared(volume("out"))));
         state.volumes.get_mut(&volume("out")).unwrap().status = VolumeStatus::Lost;
         let restore = plan(&state, &db(), Some(NodeId(2))).unwrap();
         assert_eq!((restore.node, restore.required), (NodeId(2), BTreeSet::from([volume("data")])));

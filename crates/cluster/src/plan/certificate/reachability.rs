@@ -88,7 +88,7 @@ impl Reachability {
 
     /// Whether the host has passed a check that no order has followed yet, so that the order should use port 80.
     pub fn prefers_http(&self, state: &State, host: &str) -> bool {
-        let is_requested = state.certificates.hosts.get(host).is_some_and(|record| record.asked);
+        let is_requested = state.certificates.hosts.get(host).is_some_and(|record| record.retry_requested);
         is_requested && self.checks.get(host).is_some_and(|check| check.passed)
     }
 }
@@ -103,7 +103,7 @@ fn failing(state: &State) -> impl Iterator<Item = &String> {
 
 fn is_misdirected(record: &HostCertificate) -> bool {
     let problem = record.last_failure().map(|failure| failure.problem);
-    matches!(problem, Some(Problem::Dns | Problem::Connection | Problem::WrongAnswer))
+    matches!(problem, Some(Problem::Dns | Problem::Connection | Problem::WrongResponse))
 }
 
 fn is_waiting(state: &State, host: &str) -> bool {
@@ -166,7 +166,7 @@ mod tests {
             admitted: Timestamp(0),
             dead,
             role: NodeRole::Server,
-            duty: Availability::Serve,
+            availability: Availability::Serve,
             root: None,
             witness: false,
         };
@@ -209,7 +209,8 @@ mod tests {
     fn a_check_that_passes_during_an_order_counts_after_that_order_fails() {
         let mut state = failed(Problem::Dns);
         let mut checks = Reachability::default();
-        state.certificates.hosts.get_mut(HOST).unwrap().order = Some(Order { begun: Timestamp(0), challenge: None });
+        state.certificates.hosts.get_mut(HOST).unwrap().order =
+            Some(Order { started_at: Timestamp(0), challenge: None });
         checks.handle_state(&state, &needed_hosts(), Timestamp(0));
         assert!(!check(&mut checks, &state, true));
         assert!(check(&mut checks, &failed(Problem::Dns), true));

@@ -15,7 +15,8 @@ fn failed(minutes: u64, problem: Problem) -> CertificateFailure {
 
 fn state(failures: Vec<CertificateFailure>, is_requested: bool) -> State {
     let mut state = State::default();
-    let record = HostCertificate { failures: failures.into(), asked: is_requested, ..HostCertificate::default() };
+    let record =
+        HostCertificate { failures: failures.into(), retry_requested: is_requested, ..HostCertificate::default() };
     state.certificates.hosts.insert("a.test".to_owned(), record);
     state
 }
@@ -131,10 +132,10 @@ fn a_staging_certificate_never_replaces_a_supplied_wildcard() {
     let spec = &mut other.revisions.get_mut(&other.target).unwrap().spec;
     spec.edge.tls =
         Tls::Own { certificate: "${secrets.CERT}".parse().unwrap(), key: "${secrets.KEY}".parse().unwrap() };
-    assert_eq!(Vec::from_iter(wanted(&state)), ["a.b.example.com", "a.example.com", "orca.example.com"]);
+    assert_eq!(Vec::from_iter(desired_replicas(&state)), ["a.b.example.com", "a.example.com", "orca.example.com"]);
 
     state.settings.acme_directory = Some("https://acme-staging-v02.api.letsencrypt.org/directory".to_owned());
-    assert_eq!(Vec::from_iter(wanted(&state)), ["a.b.example.com"]);
+    assert_eq!(Vec::from_iter(desired_replicas(&state)), ["a.b.example.com"]);
 }
 
 #[test]
@@ -147,7 +148,7 @@ fn wildcards_are_ordered_in_configured_zones() {
     state.settings.acme_email = Some("ops@example.test".to_owned());
     state.settings.acme_directory = Some("https://ca.example.test/dir".to_owned());
     add_zone(&mut state, "a.test");
-    assert_eq!(wanted(&state).into_iter().collect::<Vec<_>>(), ["*.a.test", "a.test"]);
+    assert_eq!(desired_replicas(&state).into_iter().collect::<Vec<_>>(), ["*.a.test", "a.test"]);
     assert_eq!([proof(&state, "*.a.test"), proof(&state, "a.test")], [ChallengeKind::Dns; 2]);
 
     let reason = |name: &str| untrusted(&state.settings, &spec::Host::Wildcard(name.to_owned()));
@@ -159,12 +160,12 @@ fn previews_share_a_wildcard() {
     let mut state = state_with_service(vec![], "domains = [\"pr-1.a.test\", \"pr-2.a.test\", \"pr-1.b.test\"]");
     state.certificates.hosts.clear();
     add_zone(&mut state, "a.test");
-    assert_eq!(wanted(&state).len(), 3, "an ordinary project");
+    assert_eq!(desired_replicas(&state).len(), 3, "an ordinary project");
     let label = |text: &str| Label::new(text).unwrap();
     let preview =
         Preview { name: label("pr-1"), from: label("blog"), since: Timestamp(0), lifetime: LIFETIME, announced: false };
     state.previews.insert(label("shop"), preview);
-    assert_eq!(wanted(&state).into_iter().collect::<Vec<_>>(), ["*.a.test", "pr-1.b.test"]);
+    assert_eq!(desired_replicas(&state).into_iter().collect::<Vec<_>>(), ["*.a.test", "pr-1.b.test"]);
     // An earlier certificate is no longer renewed, and must not hide the wildcard.
     issue(&mut state, "pr-1.a.test", 900);
     assert!(forgotten(&state, Timestamp(1)).is_empty());
@@ -176,7 +177,7 @@ fn previews_share_a_wildcard() {
                    tls = { cert = \"${secrets.C}\", key = \"${secrets.K}\" }\n";
     let command = Command::PutServices(put("blog", own));
     state.apply(2, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
-    assert_eq!(wanted(&state).into_iter().collect::<Vec<_>>(), ["pr-1.b.test"]);
+    assert_eq!(desired_replicas(&state).into_iter().collect::<Vec<_>>(), ["pr-1.b.test"]);
 }
 
 #[test]
@@ -222,7 +223,7 @@ fn failures_recorded_by_a_fast_clock_do_not_delay_orders() {
 
 #[test]
 fn certificates_are_ordered_unless_one_is_supplied_or_tls_is_off() {
-    let orders = |keys: &str| wanted(&state_with_service(vec![], keys)).into_iter().collect::<Vec<_>>();
+    let orders = |keys: &str| desired_replicas(&state_with_service(vec![], keys)).into_iter().collect::<Vec<_>>();
     let www = "redirects = [{ from = \"www.a.test\", to = \"https://a.test\" }]";
     assert_eq!(orders(&format!("domains = [\"a.test\", \"*.a.test\"]\n{www}")), ["a.test", "www.a.test"]);
     assert_eq!(orders("domain = \"a.test\"\ntls = \"off\""), [""; 0]);
@@ -234,7 +235,7 @@ fn certificates_are_ordered_unless_one_is_supplied_or_tls_is_off() {
     let command = Command::PutServices(put("blog", own));
     state.apply(2, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
     state.settings.domain = Some("orca.test".to_owned());
-    assert_eq!(wanted(&state).into_iter().collect::<Vec<_>>(), ["orca.test"]);
+    assert_eq!(desired_replicas(&state).into_iter().collect::<Vec<_>>(), ["orca.test"]);
 }
 
 #[test]

@@ -83,7 +83,7 @@ impl World {
             replace,
             if_generation,
             settings: None,
-            recalls: true,
+            cancels_removal: true,
             addresses: false,
             images: BTreeMap::new(),
             built: BTreeMap::new(),
@@ -113,7 +113,7 @@ impl World {
                 .filter(|(replica, ..)| *replica == id)
                 .map(|(_, due, state)| (CRON.to_owned(), RunReport { due: *due, state: state.clone() }))
                 .collect(),
-            ..ReplicaReport::bare(placement.service.clone(), placement.revision, phase, self.now)
+            ..ReplicaReport::minimal(placement.service.clone(), placement.revision, phase, self.now)
         };
 
         let placements = self.state.placements.iter().filter(|(_, placement)| placement.node == node);
@@ -137,7 +137,7 @@ impl World {
         let decisions = planned.steps.iter().filter_map(|step| match step {
             Step::Schedule { next, .. } => Some(format!("schedules {next:?}")),
             Step::Run { due, replica, .. } => Some(format!("{replica} runs that of {}", due.0 / 60_000)),
-            Step::Ran { due, ending, .. } => Some(format!("that of {} {ending:?}", due.0 / 60_000)),
+            Step::FinishRun { due, end_reason, .. } => Some(format!("that of {} {end_reason:?}", due.0 / 60_000)),
             Step::Reset { next, .. } => Some(format!("next is that of {}", next.0 / 60_000)),
             Step::Skip { due, reason, .. } => Some(format!("from {} skipped: {reason}", due.0 / 60_000)),
             _ => None,
@@ -183,18 +183,18 @@ fn a_due_time_runs_on_one_replica_and_the_next_waits_for_it() {
     assert_eq!(world.decide(), ["r1 runs that of 10"]);
     assert_eq!(world.decide(), [""; 0]);
 
-    world.at(minute(11)).report_all(Phase::Ready, &[(R1, minute(10), RunState::Going)]);
+    world.at(minute(11)).report_all(Phase::Ready, &[(R1, minute(10), RunState::Running)]);
     assert_eq!(world.decide(), [""; 0]);
 
     // The run lasts beyond the next due time.
-    world.at(minute(20)).report_all(Phase::Ready, &[(R1, minute(10), RunState::Going)]);
+    world.at(minute(20)).report_all(Phase::Ready, &[(R1, minute(10), RunState::Running)]);
     assert_eq!(world.decide(), [""; 0]);
 
     world.at(minute(22)).report_all(Phase::Ready, &[(R1, minute(10), RunState::Done)]);
     assert_eq!(world.decide(), ["that of 10 Done"]);
     assert_eq!(world.decide(), ["r1 runs that of 20"]);
 
-    world.at(minute(35)).report_all(Phase::Ready, &[(R1, minute(20), RunState::Going)]);
+    world.at(minute(35)).report_all(Phase::Ready, &[(R1, minute(20), RunState::Running)]);
     assert_eq!(world.decide(), ["from 30 skipped: the previous run was still running on r1"]);
 }
 
@@ -222,7 +222,7 @@ fn a_run_for_which_a_ready_replica_had_no_time_is_skipped_and_has_not_failed() {
     let mut world = World::new();
     world.at(minute(10)).report_all(Phase::Ready, &[]);
     assert_eq!(world.decide(), ["r1 runs that of 10"]);
-    let busy = RunState::NotBegun { reason: "all 1 instances are busy".to_owned() };
+    let busy = RunState::NotStarted { reason: "all 1 instances are busy".to_owned() };
     world.at(minute(15)).report_all(Phase::Ready, &[(R1, minute(10), busy)]);
     assert_eq!(world.decide(), [r#"that of 10 Skipped { reason: "r1: all 1 instances are busy" }"#]);
 }

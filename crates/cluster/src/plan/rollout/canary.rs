@@ -23,7 +23,7 @@ impl<'a> Pass<'a> {
             && !rollout.promoted
             && !self.is_settled_template(rollout)
             && self.deployed.settled_record().is_some_and(|settled| settled.spec.job.is_none())
-            && self.deployed.wanted() > 0
+            && self.deployed.desired_replicas() > 0
             // A cluster of version 1 cannot start the old revision again.
             && (!self.stale.is_empty() || self.view.state.version >= ClusterVersion::V2)
     }
@@ -49,19 +49,21 @@ impl<'a> Pass<'a> {
     /// Promotes or aborts the canary based on its replicas' responses.
     fn evaluate_canary(&mut self, rollout: &Rollout, weight: u8, auto: AutoPromote) {
         let service = self.name.clone();
-        let tried = self.deployed.template();
+        let canary_counters = self.deployed.template();
         let settled = self.settled_template();
         let Some(trial) = &rollout.trial else {
             let trial = Trial {
                 since: self.view.counted_at(),
-                tried: self.view.tally_of_template(self.name, tried),
+                canary_counters: self.view.tally_of_template(self.name, canary_counters),
                 settled: self.view.tally_of_template(self.name, settled),
             };
-            self.step(Step::Try { service, trial });
+            self.step(Step::StartTrial { service, trial });
             return;
         };
-        let counted = |template, tally| self.view.counted_of_template(self.name, template, tally, trial.since).counters;
-        let canary = counted(tried, &trial.tried);
+        let counted = |template, proxy_counters| {
+            self.view.counted_of_template(self.name, template, proxy_counters, trial.since).counters
+        };
+        let canary = counted(canary_counters, &trial.canary_counters);
         let stable = counted(settled, &trial.settled);
         let requests = canary.requests;
         let failures = canary.failures();
@@ -72,8 +74,8 @@ impl<'a> Pass<'a> {
 
         match meets_threshold {
             true if self.view.now >= until && requests >= TRIAL_REQUESTS_MIN => {
-                let because = format!("{} in {seconds} s", succeeded(&canary));
-                self.step(Step::Promote { service, because });
+                let reason = format!("{} in {seconds} s", succeeded(&canary));
+                self.step(Step::Promote { service, reason });
             }
             false if failures >= TRIAL_FAILURES_MIN || self.view.now >= until && requests >= TRIAL_REQUESTS_MIN => {
                 let success_per_10_000 = auto.success_per_10_000.into();
@@ -105,7 +107,7 @@ impl<'a> Pass<'a> {
             && matches!(self.spec.deploy.strategy, Strategy::Canary { .. })
             && !rollout.promoted
             && !self.is_settled_template(rollout)
-            && self.deployed.wanted() > 0
+            && self.deployed.desired_replicas() > 0
             && serves(self.deployed.template())
             && serves(self.settled_template());
 

@@ -26,7 +26,7 @@ impl<'a> Pass<'a> {
             || state.unavailable_volume(self.name, spec).is_some()
             || self.spec.exclusive_host_paths().any(|path| spec.written_host_paths().any(|own| own == path));
 
-        let is_held = !deployed.is_proven() && deployed.wanted() > 0 && spec.job.is_none();
+        let is_held = !deployed.is_proven() && deployed.desired_replicas() > 0 && spec.job.is_none();
         (state.version >= ClusterVersion::V2 && is_held && !has_data).then_some(record)
     }
 
@@ -34,7 +34,7 @@ impl<'a> Pass<'a> {
     pub(super) fn keep_canary(&mut self, weight: u8, capacity: &mut Capacity<'a>) {
         if self.replaceable_settled().is_none() {
             // The new replicas make up for missing old ones.
-            let desired = self.deployed.wanted() as usize;
+            let desired = self.deployed.desired_replicas() as usize;
             return self.place_up_to(desired.saturating_sub(self.stale.len()).max(1), usize::MAX, capacity);
         }
         let (obsolete, staying) = self.fresh.iter().copied().partition(|replica| replica.drained);
@@ -44,7 +44,7 @@ impl<'a> Pass<'a> {
 
     /// Maintains the replicas of the settled revision. It keeps its own count, so that a rollback needs no new replicas.
     pub(super) fn keep_settled(&mut self, canary_weight: Option<u8>, capacity: &mut Capacity<'a>) {
-        let is_aborted = self.next.steps.iter().any(|step| matches!(step, Step::GiveUp { .. }));
+        let is_aborted = self.next.steps.iter().any(|step| matches!(step, Step::AbortRollout { .. }));
         let is_idle =
             canary_weight.is_none() && self.deployed.rollout.as_ref().is_some_and(|rollout| rollout.from_zero);
         let Some(settled) = self.replaceable_settled().filter(|_| !is_aborted && !is_idle) else { return };
@@ -54,7 +54,7 @@ impl<'a> Pass<'a> {
             Some(weight) => self.replicas_for_share(100 - weight),
             // A ready replica leaves only while the target's count is available.
             None if !self.is_stop_first() && obsolete.iter().any(|replica| replica.drained) => {
-                self.deployed.wanted() as usize
+                self.deployed.desired_replicas() as usize
             }
             None => 0,
         };
@@ -106,7 +106,8 @@ impl<'a> Pass<'a> {
         let settled = self.settled_template();
         staying.sort_by_key(|replica| (!replica.is_ready(), replica.placement.revision != settled, replica.id));
         let excess = staying.split_off(desired.min(staying.len()));
-        let guaranteed = if self.is_stop_first() { 0 } else { self.min_available(self.deployed.wanted() as usize) };
+        let guaranteed =
+            if self.is_stop_first() { 0 } else { self.min_available(self.deployed.desired_replicas() as usize) };
         let candidates =
             obsolete.iter().map(|replica| (replica, false)).chain(excess.iter().map(|replica| (replica, true)));
 
@@ -129,10 +130,10 @@ impl<'a> Pass<'a> {
             match capacity.place_old(self.name, &settled.spec) {
                 Ok(node) => self.place(Step::PlaceSettled { service: self.name.clone(), node }, capacity),
                 // `orca why` explains the first reason, which is the release command while there is one.
-                Err(_) if self.deployed.attempts.going().any(|attempt| attempt.purpose == AttemptPurpose::Release) => {
+                Err(_) if self.deployed.attempts.active().any(|attempt| attempt.purpose == AttemptPurpose::Release) => {
                     return;
                 }
-                Err(refused) => return self.wait(Waiting::ForRoom { refused }),
+                Err(refused) => return self.wait(Waiting::ForCapacity { refused }),
             }
         }
     }
@@ -145,6 +146,6 @@ impl<'a> Pass<'a> {
 
     /// The replicas that this percentage of the requests needs.
     fn replicas_for_share(&self, percent: u8) -> usize {
-        (self.deployed.wanted() as usize * usize::from(percent)).div_ceil(100)
+        (self.deployed.desired_replicas() as usize * usize::from(percent)).div_ceil(100)
     }
 }

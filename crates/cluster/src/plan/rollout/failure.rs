@@ -41,13 +41,14 @@ impl Pass<'_> {
     /// Whether this replica, placed by the rollout, does not get ready.
     pub(super) fn has_failed(&self, replica: &PlacedReplica<'_>) -> bool {
         // The state of a replica on an unreachable node is unknown, and a stopped service need not become ready.
-        if replica.lost || replica.unreachable || self.deployed.wanted() == 0 {
+        if replica.lost || replica.unreachable || self.deployed.desired_replicas() == 0 {
             return false;
         }
 
         let fails = replica.report.is_some_and(|report| {
             report.failures >= FAILURES_MAX
-                || report.phase != Phase::Ready && report.trouble.as_ref().is_some_and(|error| error.cause.is_final())
+                || report.phase != Phase::Ready
+                    && report.current_error.as_ref().is_some_and(|error| error.cause.is_final())
         });
 
         fails || self.is_late(replica)
@@ -67,7 +68,7 @@ impl Pass<'_> {
         }
 
         replica.report.is_none_or(|report| {
-            let fails_setup = report.trouble.as_ref().is_some_and(|error| error.cause.precedes_start());
+            let fails_setup = report.current_error.as_ref().is_some_and(|error| error.cause.precedes_start());
             fails_setup || self.view.now.since(report.since) >= timeout
         })
     }
@@ -91,9 +92,9 @@ impl Pass<'_> {
         }
 
         self.next.waiting.iter().find_map(|waiting| match waiting {
-            Waiting::ForRoom { .. } if stalled_for >= deploy.ready_timeout + deploy.drain_timeout => {
+            Waiting::ForCapacity { .. } if stalled_for >= deploy.ready_timeout + deploy.drain_timeout => {
                 let refused = Capacity::new(self.view).place(self.name, self.spec).err();
-                Some(self.describe_failure(FailureCause::NoRoom { refused: refused.as_ref() }))
+                Some(self.describe_failure(FailureCause::NoCapacity { refused: refused.as_ref() }))
             }
             Waiting::ForDependency { service } if !self.may_become_ready(service) => {
                 Some(self.describe_failure(FailureCause::DependencyNotReady { service }))
@@ -116,14 +117,14 @@ impl Pass<'_> {
         let has_time_left = |(id, placement): (ReplicaId, &Placement)| {
             let report = inventory.replica(placement.node, id);
             // A failed pull may be retried indefinitely, so it does not extend the timeout.
-            let is_retrying = report.is_some_and(|report| report.trouble.is_some());
+            let is_retrying = report.is_some_and(|report| report.current_error.is_some());
             let from = if is_retrying { placement.since } else { ready_from(placement, report, now) };
             placement.state == PlacementState::Serve
-                && !inventory.is_silent(placement.node, now)
+                && !inventory.is_unreachable(placement.node, now)
                 && now.since(from) < other.spec().deploy.ready_timeout
         };
 
-        other.wanted() > 0 && (other.rollout.is_some() || state.placements_of(&name).any(has_time_left))
+        other.desired_replicas() > 0 && (other.rollout.is_some() || state.placements_of(&name).any(has_time_left))
     }
 
     pub(super) fn describe_failure(&self, cause: FailureCause<'_>) -> RolloutFailure {
@@ -135,6 +136,6 @@ impl Pass<'_> {
             Some(_) => None,
             None => Some(Box::new(self.receipt(rollout, Outcome::Failed, Some(failure.clone())))),
         };
-        self.step(Step::GiveUp { service: self.name.clone(), failure, receipt });
+        self.step(Step::AbortRollout { service: self.name.clone(), failure, receipt });
     }
 }

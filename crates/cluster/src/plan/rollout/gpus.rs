@@ -43,7 +43,7 @@ impl<'a> Pass<'a> {
             return;
         }
 
-        let Some(Waiting::ForRoom { refused }) = self.next.waiting.last() else { return };
+        let Some(Waiting::ForCapacity { refused }) = self.next.waiting.last() else { return };
         let mut stale = self.stale.clone();
         stale.sort_by_key(|replica| (replica.is_ready(), replica.id));
         let leaving = self.place_successor(&self.leaving, refused, capacity);

@@ -31,7 +31,7 @@ impl<'a> Pass<'a> {
 
     /// Whether the move still applies. If not, its successor becomes an ordinary replica, which may be one too many.
     fn check_movable(&self, planned_move: &Move) -> Result<(), &'static str> {
-        if self.deployed.removal.is_some() || self.deployed.wanted() == 0 {
+        if self.deployed.removal.is_some() || self.deployed.desired_replicas() == 0 {
             return Err("the service was stopped or removed");
         }
 
@@ -78,8 +78,12 @@ impl<'a> Pass<'a> {
                 self.describe_failure(FailureCause::Replica { spec: self.spec, id, report: successor.report }).cause;
             Some(format!("its successor {id} did not become ready: {cause}"))
         } else {
-            let error = successor.report.and_then(|report| report.trouble.clone());
-            return self.wait(Waiting::ForReady { replica: id, since: successor.placement.since, trouble: error });
+            let error = successor.report.and_then(|report| report.current_error.clone());
+            return self.wait(Waiting::ForReady {
+                replica: id,
+                since: successor.placement.since,
+                current_error: error,
+            });
         };
         if failure.is_none() {
             self.take_fresh(planned_move.replica);

@@ -15,20 +15,20 @@ impl Pass<'_> {
             && self.view.inventory.all().all(|(_, observed)| observed.traffic.at >= rollout.started)
             && self.leaving.is_empty()
             && !self.fresh.iter().any(|replica| replica.placement.since >= rollout.started && replica.is_ready())
-            && self.view.tally(self.name) != baseline.tally
+            && self.view.proxy_counters(self.name) != baseline.proxy_counters
     }
 
     pub(super) fn record_baseline(&mut self) {
         let at = self.view.counted_at();
-        let tally = self.view.tally(self.name);
+        let proxy_counters = self.view.proxy_counters(self.name);
         let before = self.view.recent.get(self.name).cloned().unwrap_or_default();
-        self.step(Step::Begin { service: self.name.clone(), baseline: Baseline { at, tally, before } });
+        self.step(Step::StartRollout { service: self.name.clone(), baseline: Baseline { at, proxy_counters, before } });
     }
 
     pub(super) fn settle(&mut self, rollout: &Rollout, outcome: Outcome) {
         let failure = match &rollout.direction {
             Direction::Forward => None,
-            Direction::Back { why } => Some(why.clone()),
+            Direction::Back { reason: why } => Some(why.clone()),
         };
         let receipt = Box::new(self.receipt(rollout, outcome, failure));
         self.step(Step::Settle { service: self.name.clone(), receipt });
@@ -38,7 +38,7 @@ impl Pass<'_> {
         let counted_at = self.view.counted_at();
         let (before, during): (Window, Window) = match &rollout.baseline {
             Some(baseline) => {
-                let counted = self.view.counted_since(self.name, &baseline.tally, baseline.at);
+                let counted = self.view.counted_since(self.name, &baseline.proxy_counters, baseline.at);
                 (baseline.before.clone(), Window::between(baseline.at, counted_at, &counted))
             }
             None => Default::default(),
@@ -57,17 +57,17 @@ impl Pass<'_> {
             failure,
             gap_ms: self.gap_ms(rollout, outcome),
             was_ready: outcome != Outcome::Done && rollout.verification.is_some(),
-            tally: self.view.tally(self.name),
+            proxy_counters: self.view.proxy_counters(self.name),
         }
     }
 
     /// The time from the removal of the old replicas until the new ones served, if the new ones had to wait for the
     /// old.
     fn gap_ms(&self, rollout: &Rollout, outcome: Outcome) -> Option<u64> {
-        let left = rollout.left.filter(|_| outcome == Outcome::Done)?;
+        let downtime_start = rollout.downtime_start.filter(|_| outcome == Outcome::Done)?;
         let verified_from = rollout.verification.as_ref().map(|verification| verification.started);
-        let served = verified_from.filter(|started| *started >= left).unwrap_or(self.view.now);
-        u64::try_from(served.since(left).as_millis()).ok()
+        let served = verified_from.filter(|started| *started >= downtime_start).unwrap_or(self.view.now);
+        u64::try_from(served.since(downtime_start).as_millis()).ok()
     }
 
     pub(super) fn complete_receipts(&mut self) {
@@ -75,7 +75,7 @@ impl Pass<'_> {
         let due = receipt.during.to + AFTER_WINDOW;
         let counted_at = self.view.counted_at();
         if receipt.after.is_none() && (counted_at >= due || self.deployed.rollout.is_some()) {
-            let counted = self.view.counted_since(self.name, &receipt.tally, receipt.during.to);
+            let counted = self.view.counted_since(self.name, &receipt.proxy_counters, receipt.during.to);
             let after = Window::between(receipt.during.to, counted_at, &counted);
             self.step(Step::Complete { service: self.name.clone(), revision: receipt.revision, after });
         }

@@ -28,11 +28,11 @@ impl PlacedReplica<'_> {
 
     /// Whether the replica fails a probe that was changed while it was running.
     pub(super) fn fails_new_probe(&self) -> bool {
-        self.report.is_some_and(|report| report.on_trial && report.trouble.is_some())
+        self.report.is_some_and(|report| report.is_probe_unconfirmed && report.current_error.is_some())
     }
 
     pub(super) fn is_on_trial(&self) -> bool {
-        self.report.is_some_and(|report| report.on_trial)
+        self.report.is_some_and(|report| report.is_probe_unconfirmed)
     }
 
     /// Whether the replica is ready according to the current probes.

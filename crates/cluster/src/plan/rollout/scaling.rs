@@ -36,7 +36,7 @@ impl<'a> Pass<'a> {
             match capacity.place(self.name, self.spec) {
                 Ok(node) => self.place(Step::Place { service: self.name.clone(), node }, capacity),
                 Err(refused) => {
-                    self.wait(Waiting::ForRoom { refused });
+                    self.wait(Waiting::ForCapacity { refused });
                     return;
                 }
             }
@@ -66,7 +66,7 @@ impl<'a> Pass<'a> {
                     self.place(Step::Prepare { service: self.name.clone(), node }, capacity);
                 }
                 Err(refused) => {
-                    self.wait(Waiting::ForRoom { refused });
+                    self.wait(Waiting::ForCapacity { refused });
                     return;
                 }
             }

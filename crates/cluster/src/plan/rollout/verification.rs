@@ -38,7 +38,7 @@ impl<'a> Pass<'a> {
     }
 
     fn configured_period(&self, deployed: &Deployed) -> Duration {
-        if self.view.state.version < ClusterVersion::V3 || deployed.wanted() == 0 {
+        if self.view.state.version < ClusterVersion::V3 || deployed.desired_replicas() == 0 {
             return Duration::ZERO;
         }
 
@@ -97,7 +97,8 @@ impl<'a> Pass<'a> {
     fn start_verification(&mut self) {
         let started: Vec<_> = self.fresh.iter().filter(|replica| !replica.is_prepared()).copied().collect();
         // The start of the period switches the traffic of a blue-green rollout.
-        let required = if self.strategy() == Strategy::BlueGreen { self.deployed.wanted() as usize } else { 1 };
+        let required =
+            if self.strategy() == Strategy::BlueGreen { self.deployed.desired_replicas() as usize } else { 1 };
         if started.len() < required || !started.iter().all(PlacedReplica::is_ready) {
             return;
         }
@@ -201,7 +202,8 @@ impl<'a> Pass<'a> {
             let is_verified =
                 deployed.is_proven() || has_passed(deployed) || self.configured_period(deployed).is_zero();
 
-            (is_serving && !is_verified).then(|| Waiting::ForTaker { route: route.clone(), service: successor.clone() })
+            (is_serving && !is_verified)
+                .then(|| Waiting::ForRouteHandover { route: route.clone(), service: successor.clone() })
         })
     }
 }
@@ -225,7 +227,7 @@ fn all_ready_since(replicas: &[PlacedReplica<'_>]) -> Option<Timestamp> {
 fn has_crashed(report: &ReplicaReport, restarts: u32) -> bool {
     let Some(exit) = &report.last_exit else { return false };
 
-    match exit.ending {
+    match exit.end_reason {
         ExitReason::Own | ExitReason::NotAlive { .. } => {
             report.restarts != restarts || matches!(report.phase, Phase::BackOff | Phase::Starting)
         }
@@ -234,7 +236,7 @@ fn has_crashed(report: &ReplicaReport, restarts: u32) -> bool {
 }
 
 fn fails_probe(report: &ReplicaReport) -> bool {
-    let cause = report.trouble.as_ref().map(|error| &error.cause);
+    let cause = report.current_error.as_ref().map(|error| &error.cause);
 
     report.phase == Phase::Unready && matches!(cause, Some(Cause::ProbeFailing { .. }))
 }

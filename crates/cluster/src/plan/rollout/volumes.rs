@@ -20,7 +20,7 @@ impl Pass<'_> {
     /// restore needs the volume free.
     pub(super) fn waits_for_volume(&mut self) -> bool {
         let unavailable = self.view.state.unavailable_volume(self.name, self.spec);
-        let Some((volume, record)) = unavailable.filter(|_| self.deployed.wanted() > 0) else { return false };
+        let Some((volume, record)) = unavailable.filter(|_| self.deployed.desired_replicas() > 0) else { return false };
 
         self.wait(Waiting::ForVolume { volume: volume.clone() });
         let is_deleting = record.status == VolumeStatus::Deleting;
@@ -47,7 +47,7 @@ impl Pass<'_> {
     }
 
     pub(super) fn wait_for_removed_writers(&mut self) {
-        if self.deployed.wanted() > 0 {
+        if self.deployed.desired_replicas() > 0 {
             let waiting = self.removed_writers.iter().map(|(replica, _)| Waiting::ForStop { replica: *replica });
             self.next.waiting.extend(waiting);
         }
@@ -63,8 +63,8 @@ impl Pass<'_> {
     pub(super) fn waits_for_scan(&mut self) -> bool {
         let has_successor = self.fresh.len() + self.stale.len() > 1 && !self.fresh.is_empty();
         let awaited = awaited_scan(self.view, self.name, self.deployed).filter(|_| !has_successor);
-        if let Some(node) = awaited.filter(|node| self.view.inventory.is_silent(*node, self.view.now)) {
-            self.wait(Waiting::ForNode { node, last_heard: self.view.inventory.contact(node) });
+        if let Some(node) = awaited.filter(|node| self.view.inventory.is_unreachable(*node, self.view.now)) {
+            self.wait(Waiting::ForNode { node, last_contact_at: self.view.inventory.contact(node) });
         }
         awaited.is_some()
     }
@@ -94,11 +94,11 @@ impl Pass<'_> {
 
 /// Whether a service has a prepared replica, or a job run that is due.
 fn is_ready_to_start(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> bool {
-    if deployed.attempts.going().any(|attempt| attempt.is_run() && attempt.replica.is_none()) {
+    if deployed.attempts.active().any(|attempt| attempt.is_run() && attempt.replica.is_none()) {
         return missing_dependency(view, name, deployed).is_none();
     }
     // A release command runs only in a rollout.
-    if deployed.wanted() == 0 || deployed.is_unreleased() && deployed.rollout.is_none() {
+    if deployed.desired_replicas() == 0 || deployed.is_unreleased() && deployed.rollout.is_none() {
         return false;
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use orca_model::id::{NodeId, Revision, ServiceName};
 use orca_model::network;
-use orca_model::route::{Absence, Backend, Endpoint, Reach, Rewrite, Upstream};
+use orca_model::route::{Backend, BackendLocation, Endpoint, NoBackendReason, Rewrite, Upstream};
 use orca_model::spec::{Service, Strategy};
 use orca_model::state::{Deployed, Direction, Placement, PlacementState, Rollout, State};
 use orca_model::version::ClusterVersion;
@@ -49,7 +49,7 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, 
         let Placement { revision, node, .. } = *placement;
         let protocol = deployed.record_for(revision).map_or(spec.edge.protocol, |record| record.spec.edge.protocol);
         let routed = address.filter(|address| is_routed(view.state, placement, *address));
-        let backend = Backend { replica, revision, reach: Reach::Via(node), routed, weight: 1, protocol };
+        let backend = Backend { replica, revision, reach: BackendLocation::Remote(node), routed, weight: 1, protocol };
         if placement.revision == template { new.push(backend) } else { old.push(backend) }
     }
 
@@ -61,14 +61,16 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, 
     backends.append(&mut new);
 
     let is_abandoned = deployed.settled.is_none() && deployed.rollout.is_none();
-    let is_swapped = deployed.rollout.as_ref().is_some_and(|rollout| rollout.left.is_some());
+    let stops_before_replacement = deployed.rollout.as_ref().is_some_and(|rollout| rollout.downtime_start.is_some());
     let is_moved = view.state.is_stopped_for_move(name) && deployed.removal.is_none();
-    let absence = match deployed.wanted() {
-        _ if is_moved => Absence::Failing,
-        _ if deployed.stopped || deployed.removal.is_some() => Absence::Stopped,
-        0 => Absence::ScaledToZero,
-        _ if is_swapped || is_abandoned || has_placement && deployed.settled.is_some() => Absence::Failing,
-        _ => Absence::Starting,
+    let absence = match deployed.desired_replicas() {
+        _ if is_moved => NoBackendReason::Failing,
+        _ if deployed.stopped || deployed.removal.is_some() => NoBackendReason::Stopped,
+        0 => NoBackendReason::ScaledToZero,
+        _ if stops_before_replacement || is_abandoned || has_placement && deployed.settled.is_some() => {
+            NoBackendReason::Failing
+        }
+        _ => NoBackendReason::Starting,
     };
 
     let module = match backends.as_slice() {
@@ -83,8 +85,8 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, 
     let response_head_max = records.filter_map(|record| record.spec.response_head_max).max().or(spec.response_head_max);
 
     let deploy = &spec.deploy;
-    let hold = (is_swapped || is_moved).then_some(deploy.hold);
-    let websocket_drain = match is_swapped {
+    let hold = (stops_before_replacement || is_moved).then_some(deploy.hold);
+    let websocket_drain = match stops_before_replacement {
         // Their backend stops now, and no replacement is available in the meantime.
         true => Duration::ZERO,
         // Leave clients time to respond before the drain timeout.
@@ -113,7 +115,7 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, 
 
     let endpoint = Endpoint {
         address: deployed.address_index.and_then(|index| network::address(view.state.settings.service_cidr(), index)),
-        port: if module { Some(spec.port.unwrap_or(MODULE_PORT)) } else { spec.listens_on().map(|(port, _)| port) },
+        port: if module { Some(spec.port.unwrap_or(MODULE_PORT)) } else { spec.main_port().map(|(port, _)| port) },
         internal: spec.internal,
     };
 
@@ -140,7 +142,7 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, 
 fn split_traffic(deployed: &Deployed, rollout: &Rollout, old: &mut Vec<Backend>, new: &mut Vec<Backend>) {
     // During a rollback, the replicas of the new revision leave.
     let is_forward = rollout.direction == Direction::Forward;
-    let is_complete = new.len() >= deployed.wanted() as usize;
+    let is_complete = new.len() >= deployed.desired_replicas() as usize;
     let (candidates, previous) = if is_forward { (new, old) } else { (old, new) };
 
     match deployed.revisions.get(&rollout.to).map(|record| record.spec.deploy.strategy) {
@@ -179,7 +181,7 @@ fn is_measured(deployed: &Deployed) -> bool {
 /// Whether the replicas of a service without a port are listed, with port 0, so that its name works on every node. They
 /// are not while a port is being added or removed, because routes and exposed ports could then lead to them.
 fn lists_portless(state: &State, name: &ServiceName, deployed: &Deployed) -> bool {
-    let has_port = |spec: &Service| spec.is_module() || spec.listens_on().is_some();
+    let has_port = |spec: &Service| spec.is_module() || spec.main_port().is_some();
     if state.version < ClusterVersion::V2 || has_port(deployed.spec()) {
         return false;
     }

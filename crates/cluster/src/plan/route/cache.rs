@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::share;
-use orca_model::route::{Reach, RouteKey, Tables, Upstream};
+use orca_model::route::{BackendLocation, RouteKey, Tables, Upstream};
 use orca_model::shared::CowMap;
 use orca_model::state::{Deployed, Placement, State};
 
@@ -102,7 +102,7 @@ impl Entry {
         let mut shared = Arc::new(upstream(view, name, deployed, &[]));
         let mut local: BTreeMap<NodeId, Arc<Upstream>> = BTreeMap::new();
         for backend in shared.replicas() {
-            if let Reach::Via(node) = backend.reach {
+            if let BackendLocation::Remote(node) = backend.reach {
                 local.entry(node).or_insert_with(|| {
                     let mut own = Arc::clone(&shared);
                     localize(view, &mut own, node);

@@ -56,8 +56,8 @@ impl World {
         deployed.settled = Some(deployed.target);
         deployed.rollout = None;
         let revision = deployed.template();
-        self.state.replicas_made += 1;
-        let id = ReplicaId(self.state.replicas_made);
+        self.state.replicas_created += 1;
+        let id = ReplicaId(self.state.replicas_created);
         let state = PlacementState::Serve;
         let placement =
             Placement { service: service.clone(), revision, node: NODE, since: NOW, state, gpus: Vec::new() };
@@ -110,7 +110,7 @@ impl World {
 fn ready(service: ServiceName, revision: Revision, id: ReplicaId) -> ReplicaReport {
     ReplicaReport {
         address: Some(([10, 0, 0, id.0 as u8], 80).into()),
-        ..ReplicaReport::bare(service, revision, Phase::Ready, NOW)
+        ..ReplicaReport::minimal(service, revision, Phase::Ready, NOW)
     }
 }
 
@@ -143,7 +143,7 @@ fn cached_tables_follow_changes_and_keep_the_entries_of_other_services() {
     // Only the report changes.
     let address: SocketAddr = "10.224.1.3:80".parse().unwrap();
     Arc::make_mut(world.ready.values_mut().next_back().unwrap()).address = Some(address);
-    assert_eq!(cached(&world).services[&shop].backends[0].reach, Reach::Here(address));
+    assert_eq!(cached(&world).services[&shop].backends[0].reach, BackendLocation::Local(address));
     world.ready.pop_last();
     assert!(cached(&world).services[&shop].backends.is_empty());
 
@@ -173,7 +173,7 @@ fn replicas_without_a_port_are_listed_unless_a_port_or_route_could_lead_to_them(
     world.apply(Command::PutServices(put("shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n")));
     world.serve_at("10.224.1.2:0");
     let address = "10.224.1.2:0".parse().unwrap();
-    assert_eq!(world.backends(NODE)[0].reach, Reach::Here(address));
+    assert_eq!(world.backends(NODE)[0].reach, BackendLocation::Local(address));
     assert_eq!(world.backends(OTHER)[0].routed, Some(address));
     let Endpoint { address, port, .. } = world.tables().services[&"shop/web".parse().unwrap()].endpoint;
     assert_eq!((address.is_some(), port), (true, None));
@@ -209,7 +209,7 @@ fn a_running_replica_is_listed_as_unready_until_it_is_ready() {
         assert_eq!((upstream.backends.len(), upstream.unready.len()), expected, "{phase:?}");
     }
 
-    assert_eq!(world.tables_of(NODE).services[&name].unready[0].reach, Reach::Here(address));
+    assert_eq!(world.tables_of(NODE).services[&name].unready[0].reach, BackendLocation::Local(address));
     assert_eq!(world.tables_of(OTHER).services[&name].unready[0].routed, Some(address));
 }
 
@@ -445,7 +445,7 @@ fn only_a_drained_node_fails_its_health_path() {
     let mut world = World::new();
     world.state.settings.proxy.get_or_insert_default().health_path = Some("/up".to_owned());
     assert!(!world.tables_of(NODE).ingress.unwrap().is_draining);
-    world.state.nodes.get_mut(&NODE).unwrap().duty = Availability::Drain;
+    world.state.nodes.get_mut(&NODE).unwrap().availability = Availability::Drain;
     assert!(world.tables_of(NODE).ingress.unwrap().is_draining);
     assert!(!world.tables_of(OTHER).ingress.unwrap().is_draining);
 }

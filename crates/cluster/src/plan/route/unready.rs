@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
-use orca_model::route::{Backend, Reach};
+use orca_model::route::{Backend, BackendLocation};
 use orca_model::spec::Protocol;
 use orca_model::state::{Placement, PlacementState};
 
@@ -25,7 +25,7 @@ pub(super) fn replicas(view: View<'_>, name: &ServiceName, backends: &[Backend],
         unready.push(Backend {
             replica,
             revision: placement.revision,
-            reach: Reach::Via(placement.node),
+            reach: BackendLocation::Remote(placement.node),
             routed: is_routed(view.state, placement, address).then_some(address),
             weight: 1,
             protocol: Protocol::default(),

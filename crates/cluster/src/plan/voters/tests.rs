@@ -21,7 +21,7 @@ fn node(id: NodeId, role: NodeRole, availability: Availability) -> Node {
         admitted: Timestamp(1),
         dead: false,
         role,
-        duty: availability,
+        availability,
         root: None,
         witness: false,
     }
@@ -176,7 +176,7 @@ fn a_leader_that_leaves_hands_over_first_and_is_removed_with_its_node() {
     for servers in [2, 3, 5] {
         let mut world = World::new(servers);
         world.settle();
-        world.state.nodes.get_mut(&NodeId(1)).unwrap().duty = Availability::Leave;
+        world.state.nodes.get_mut(&NodeId(1)).unwrap().availability = Availability::Leave;
         world.settle();
         assert!(world.leader != NodeId(1) && !world.members[&NodeId(1)].votes);
         world.state.nodes.remove(&NodeId(1));
@@ -251,7 +251,7 @@ proptest! {
                 Event::Leave(id) | Event::Remove(id) if world.is_last(id) => {}
                 Event::Leave(id) => {
                     if let Some(node) = world.state.nodes.get_mut(&NodeId(id)) {
-                        node.duty = Availability::Leave;
+                        node.availability = Availability::Leave;
                     }
                 }
                 Event::Remove(id) if !world.voters().contains(&NodeId(id)) => {

@@ -168,7 +168,7 @@ impl Replica {
         self.failures = if was_stable { 1 } else { self.failures.saturating_add(1) };
         let after_ms = u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX);
         let Exited { code, out_of_memory, last_lines } = exited;
-        self.last_exit = Some(Exit { at: now, code, out_of_memory, after_ms, last_lines, ending: ExitReason::Own });
+        self.last_exit = Some(Exit { at: now, code, out_of_memory, after_ms, last_lines, end_reason: ExitReason::Own });
         if self.desired_phase() == DesiredPhase::Once {
             self.error = None;
             return self.enter(Stage::Ended, now);
@@ -239,7 +239,7 @@ impl Replica {
     /// Attributes the exit to the removal of the container.
     pub(super) fn attribute_exit_to_removal(&mut self) {
         if let Some(exit) = &mut self.last_exit {
-            exit.ending = ExitReason::Removed;
+            exit.end_reason = ExitReason::Removed;
         }
     }
 
@@ -247,11 +247,11 @@ impl Replica {
     /// replica. This does not apply to exit codes that an engine shutdown does not produce.
     pub(super) fn attribute_exit_to_engine(&mut self) {
         if let Some(exit) = &mut self.last_exit
-            && exit.ending == ExitReason::Own
+            && exit.end_reason == ExitReason::Own
             && !exit.out_of_memory
             && matches!(exit.code, 0 | SIGKILLED | SIGTERMED)
         {
-            exit.ending = ExitReason::WithEngine;
+            exit.end_reason = ExitReason::WithEngine;
             self.failures = self.failures.saturating_sub(1);
         }
     }

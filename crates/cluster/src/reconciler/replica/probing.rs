@@ -34,9 +34,9 @@ impl Replica {
         let desired = self.desired.as_ref()?;
         match kind {
             ProbeKind::Liveness => desired.liveness.clone(),
-            ProbeKind::Readiness if desired.duty == DesiredPhase::Once => None,
+            ProbeKind::Readiness if desired.availability == DesiredPhase::Once => None,
             ProbeKind::Readiness if self.is_container() => {
-                readiness_of_container(desired.readiness.as_ref(), self.has_check, desired.accepts_on())
+                readiness_of_container(desired.readiness.as_ref(), self.has_check, desired.tcp_port())
             }
             ProbeKind::Readiness => desired.readiness.clone(),
         }
@@ -96,7 +96,8 @@ impl Replica {
     /// Handles a status change of the image's health check, which matters only if that check is used as the probe.
     pub fn handle_check_change(&mut self, now: Timestamp) {
         if let Stage::Running(running) = &mut self.stage
-            && let Some(health) = running.readiness.as_mut().filter(|health| health.probe.check == Check::OfImage)
+            && let Some(health) =
+                running.readiness.as_mut().filter(|health| health.probe.check == Check::ImageHealthcheck)
         {
             health.schedule_now(now);
         }
@@ -146,7 +147,7 @@ impl Replica {
         let Some(health) = running.health_mut(kind) else { return false };
 
         let is_unknown = outcome == ProbeOutcome::Unknown;
-        let was_on_trial = health.on_trial;
+        let was_on_trial = health.is_probe_unconfirmed;
         let verdict = health.handle_outcome(outcome, now);
         if is_unknown {
             return self.keep_routed(now);
@@ -220,7 +221,7 @@ impl Replica {
             && let Some(health) = &running.liveness
             && let Some(failure) = &health.last
         {
-            let cause = Cause::NotAlive { check: health.check_text(self.port()), saw: failure.clone() };
+            let cause = Cause::NotAlive { check: health.check_text(self.port()), probe_failure: failure.clone() };
             self.error = Some(ReplicaError { at: now, cause, retry_at: None });
         }
     }
@@ -239,10 +240,10 @@ impl Replica {
         let start_timeout_secs = self.start_timeout().map(|timeout| timeout.as_secs());
         let (Some(error), Some(exit)) = (error, &mut self.last_exit) else { return };
 
-        if let Cause::NotAlive { check, saw } = error.cause {
-            exit.ending = ExitReason::NotAlive { check, saw, start_timeout_secs: None };
-        } else if let Cause::ProbeFailing { check, saw, .. } = error.cause {
-            exit.ending = ExitReason::NotAlive { check, saw, start_timeout_secs };
+        if let Cause::NotAlive { check, probe_failure } = error.cause {
+            exit.end_reason = ExitReason::NotAlive { check, probe_failure, start_timeout_secs: None };
+        } else if let Cause::ProbeFailing { check, probe_failure, .. } = error.cause {
+            exit.end_reason = ExitReason::NotAlive { check, probe_failure, start_timeout_secs };
             self.start_timeouts = self.start_timeouts.saturating_add(1);
         }
     }
@@ -306,7 +307,7 @@ impl Running {
 
     /// Whether a probe was changed and has not passed yet.
     pub(super) fn is_on_trial(&self) -> bool {
-        [&self.readiness, &self.liveness].into_iter().flatten().any(|health| health.on_trial)
+        [&self.readiness, &self.liveness].into_iter().flatten().any(|health| health.is_probe_unconfirmed)
     }
 
     fn is_starting(&self) -> bool {

@@ -41,7 +41,7 @@ fn set_busy(replica: &mut Replica, pending: PendingOperation) {
 }
 
 fn exit_reason_and_failures(replica: &Replica) -> (Option<ExitReason>, u32) {
-    (replica.last_exit.as_ref().map(|exit| exit.ending.clone()), replica.failures)
+    (replica.last_exit.as_ref().map(|exit| exit.end_reason.clone()), replica.failures)
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use orca_model::diagnosis::answer::{Evidence, Kind};
+use orca_model::diagnosis::ask::{Evidence, Kind};
 use orca_model::event::Event;
 use orca_model::status::ServiceState;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use orca_model::diagnosis::answer::{Evidence, Kind};
+use orca_model::diagnosis::ask::{Evidence, Kind};
 use orca_model::event::{Event, EventKind};
 use orca_model::state::{Outcome, Window};
 use orca_model::time::Timestamp;
@@ -67,7 +67,7 @@ fn problem_start(facts: &Facts, service: &ServiceFacts) -> Option<Timestamp> {
     let exits = of_service
         .take_while(|event| !matches!(event.kind, EventKind::ReplicaRecovered | EventKind::RolloutDone))
         .filter(|event| matches!(event.kind, EventKind::ReplicaExited | EventKind::RolloutFailed));
-    let failing = service.status.replicas.iter().filter(|replica| replica.trouble.is_some());
+    let failing = service.status.replicas.iter().filter(|replica| replica.current_error.is_some());
     exits.map(|event| event.at).chain(failing.map(|replica| replica.since)).min()
 }
 

@@ -1,7 +1,7 @@
 //! The findings of the diagnosis engine as possible causes. A finding that affects several services is one cause.
 
 use orca_model::diagnosis::Code;
-use orca_model::diagnosis::answer::{Evidence, Kind};
+use orca_model::diagnosis::ask::{Evidence, Kind};
 use orca_model::diagnosis::health::{
     BACKUP_FAILED, HOST, HOST_UNWRITABLE, HealthFinding, HealthSeverity, NODE_CUT_OFF, NODE_UNREACHABLE,
 };

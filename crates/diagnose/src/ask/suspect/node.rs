@@ -1,6 +1,6 @@
 //! Facts about nodes that are not findings of the diagnosis engine, and the local checks of the responding server.
 
-use orca_model::diagnosis::answer::{Evidence, Kind};
+use orca_model::diagnosis::ask::{Evidence, Kind};
 use orca_model::event;
 use orca_model::report::replica::Engine;
 use orca_model::state::Availability;
@@ -57,7 +57,7 @@ fn node_problems(facts: &Facts, node: &NodeStatus, is_named: bool) -> Vec<Suspec
         suspects.push(cluster_suspect(80 + bonus, text, format!("on {name}: systemctl start docker"), evidence));
     }
 
-    if node.duty != Availability::Serve {
+    if node.availability != Availability::Serve {
         let text = format!("{name} is drained: its replicas move to other nodes, and it receives no new ones");
         let evidence = last_event(facts, name).into_iter().collect();
         suspects.push(cluster_suspect(

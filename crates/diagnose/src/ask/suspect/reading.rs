@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use orca_model::diagnosis::answer::{Evidence, Kind};
+use orca_model::diagnosis::ask::{Evidence, Kind};
 use orca_model::secret::SecretName;
 
 use super::{LINES_MAX, Suspect, lines};

@@ -20,8 +20,8 @@ use crate::spec::template::Template;
 use crate::spec::{
     Allowance, AutoPromote, BackupSettings, Check, Condition, ContainerOptions, Deploy, Edge, ExposedPort, Exposure,
     Host, HostAccess, HttpRequest, Job, Module, ModuleLimits, Notify, Observability, Placement, PlacementStrategy,
-    PortLimits, Preparation, Probe, Protocol, Receiver, Registry, Release, Route, Schedule, Scheme, SecretsAs, Service,
-    Settings, Source, Strategy, Transport, Update, Volume, VolumeSource,
+    PortLimits, Probe, Protocol, Receiver, Registry, Release, Route, Schedule, Scheme, SecretsAs, Service,
+    ServiceBackup, Settings, Source, Strategy, Transport, Update, Volume, VolumeSource,
 };
 
 /// The requirement of `cluster.toml`.
@@ -174,7 +174,7 @@ pub(super) fn event_kind(value: &EventKind) -> Requirement {
         EventKind::ProblemFound => Requirement::new(ClusterVersion::V2, "the event `problem_found`"),
         EventKind::ProblemCleared => Requirement::new(ClusterVersion::V2, "the event `problem_cleared`"),
         EventKind::NodeCloned => Requirement::new(ClusterVersion::V2, "the event `node_cloned`"),
-        EventKind::ClusterFounded
+        EventKind::ClusterBootstrapped
         | EventKind::NodeAdmitted
         | EventKind::NodeDead
         | EventKind::NodeAlive
@@ -200,7 +200,7 @@ pub(super) fn event_kind(value: &EventKind) -> Requirement {
         | EventKind::ScheduleRan
         | EventKind::ScheduleFailed
         | EventKind::ScheduleSkipped
-        | EventKind::RunAsked
+        | EventKind::RunRequested
         | EventKind::RunStarted
         | EventKind::RunDone
         | EventKind::RunFailed
@@ -208,7 +208,7 @@ pub(super) fn event_kind(value: &EventKind) -> Requirement {
         | EventKind::SecretSet
         | EventKind::SecretRemoved
         | EventKind::SecretsRotated
-        | EventKind::DataKeyMade
+        | EventKind::DataKeyCreated
         | EventKind::TokenCreated
         | EventKind::TokenRevoked
         | EventKind::ClockSet
@@ -221,7 +221,7 @@ pub(super) fn event_kind(value: &EventKind) -> Requirement {
         | EventKind::PreviewCreated
         | EventKind::PreviewEnds
         | EventKind::PreviewRemoved
-        | EventKind::BackupMade
+        | EventKind::BackupCreated
         | EventKind::BackupFailed
         | EventKind::BackupDrilled
         | EventKind::BackupRestored
@@ -354,7 +354,7 @@ fn probe(value: &Probe) -> Requirement {
 
 fn check(value: &Check) -> Requirement {
     match value {
-        Check::Http(_) | Check::Tcp | Check::Exec(_) | Check::Grpc | Check::OfImage => Requirement::NONE,
+        Check::Http(_) | Check::Tcp | Check::Exec(_) | Check::Grpc | Check::ImageHealthcheck => Requirement::NONE,
     }
 }
 
@@ -632,8 +632,8 @@ fn condition(value: &Condition) -> Requirement {
     }
 }
 
-fn preparation(value: &Preparation) -> Requirement {
-    let Preparation { before: _, pause, check, check_timeout } = value;
+fn preparation(value: &ServiceBackup) -> Requirement {
+    let ServiceBackup { before: _, pause, check, check_timeout } = value;
     Requirement::all([
         Requirement::when(pause.is_some(), ClusterVersion::V2, "`[service.backup] pause_secs`"),
         Requirement::when(!check.is_empty() || check_timeout.is_some(), ClusterVersion::V2, "`[service.backup] check`"),

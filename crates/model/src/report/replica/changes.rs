@@ -42,7 +42,7 @@ pub struct ReportDelta {
 impl ReportDelta {
     pub fn between(before: &Observed, after: &Observed) -> ReportDelta {
         let Observed { at, symptoms, replicas, acknowledged, traffic, facts, volumes } = after;
-        let Traffic { at: counted_at, started, gaps, services, in_flight, faults, refused } = traffic;
+        let Traffic { at: counted_at, started, gaps, services, in_flight, defects, refused } = traffic;
 
         ReportDelta {
             at: *at,
@@ -57,7 +57,7 @@ impl ReportDelta {
                 services: changed_entries(&before.traffic.services, services),
                 in_flight: in_flight.clone(),
                 // These maps are sent in full, because they are small and empty on most nodes.
-                faults: faults.clone(),
+                defects: defects.clone(),
                 refused: refused.clone(),
             },
             removed_services: removed_keys(&before.traffic.services, services),
@@ -85,13 +85,13 @@ impl ReportDelta {
         report.replicas.extend(replicas);
         report.replicas.retain(|id, _| !removed_replicas.contains(id));
 
-        let Traffic { at, started, gaps, services, in_flight, faults, refused } = traffic;
+        let Traffic { at, started, gaps, services, in_flight, defects, refused } = traffic;
         report.traffic = Traffic {
             at,
             started,
             gaps,
             in_flight,
-            faults,
+            defects,
             refused,
             services: std::mem::take(&mut report.traffic.services),
         };
@@ -133,7 +133,7 @@ mod tests {
     fn report(restarts: u32) -> ReplicaReport {
         ReplicaReport {
             restarts,
-            ..ReplicaReport::bare("app/web".parse().unwrap(), Revision(1), Phase::Ready, Timestamp(1))
+            ..ReplicaReport::minimal("app/web".parse().unwrap(), Revision(1), Phase::Ready, Timestamp(1))
         }
     }
 

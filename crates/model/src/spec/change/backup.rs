@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Change, Effect, or_none};
-use crate::spec::backup::{BackupSettings, Preparation};
+use crate::spec::backup::{BackupSettings, ServiceBackup};
 use crate::spec::{Service, Volume};
 
 /// Compares the `[backup]` table of the cluster settings.
@@ -31,9 +31,9 @@ pub(super) fn compare_settings(change: &mut Change, old: Option<&BackupSettings>
 }
 
 /// Compares `[service.backup]` and the `backup` key of each volume. Changing them replaces no replica.
-pub(super) fn compare_service(change: &mut Change, old: &Service, volumes: &[Volume], new: Option<&Preparation>) {
+pub(super) fn compare_service(change: &mut Change, old: &Service, volumes: &[Volume], new: Option<&ServiceBackup>) {
     let previous = old.backup.clone().unwrap_or_default();
-    let Preparation { before, pause, check, check_timeout } = new.cloned().unwrap_or_default();
+    let ServiceBackup { before, pause, check, check_timeout } = new.cloned().unwrap_or_default();
 
     change.compare(
         Effect::Remember,

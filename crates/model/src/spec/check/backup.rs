@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{KeyPath, LABELS_MAX, SpecValidator, cron};
 use crate::spec::Service;
-use crate::spec::backup::{BackupSettings, Preparation, Repository};
+use crate::spec::backup::{BackupSettings, Repository, ServiceBackup};
 use crate::spec::template::argument_secrets;
 
 /// The maximum length of file system names and restic paths.
@@ -65,8 +65,8 @@ impl SpecValidator {
     }
 
     /// Validates `[service.backup]`. The service need not declare a volume, because its image may have one.
-    pub(super) fn check_service_backup(&mut self, service: &Service, preparation: &Preparation) {
-        let Preparation { before, pause, check, check_timeout } = preparation;
+    pub(super) fn check_service_backup(&mut self, service: &Service, preparation: &ServiceBackup) {
+        let ServiceBackup { before, pause, check, check_timeout } = preparation;
         if service.is_module() {
             self.add_at(KeyPath::of("backup"), "a module has no volume to back up".to_owned()).with_hint("remove it");
         }
@@ -81,8 +81,8 @@ impl SpecValidator {
         if check_timeout.is_some() && check.is_empty() {
             self.add_at(timeout_key, "there is no `check` command".to_owned())
                 .with_hint("add `check`, or remove this key");
-        } else if check_timeout.is_some_and(|limit| limit.is_zero() || limit > Preparation::CHECK_TIMEOUT_MAX) {
-            let max = Preparation::CHECK_TIMEOUT_MAX.as_secs();
+        } else if check_timeout.is_some_and(|limit| limit.is_zero() || limit > ServiceBackup::CHECK_TIMEOUT_MAX) {
+            let max = ServiceBackup::CHECK_TIMEOUT_MAX.as_secs();
             self.add_at(timeout_key, format!("the value must be greater than 0 and at most {max} seconds"));
         }
 

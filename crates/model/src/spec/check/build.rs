@@ -52,7 +52,7 @@ impl SpecValidator {
         }
 
         if let Some(BuildRepo { url: _, branch: _, credential }) = repo {
-            if gitops::trimmed(path).is_some_and(|path| gitops::directory(path).is_err()) {
+            if gitops::normalize_directory(path).is_some_and(|path| gitops::directory(path).is_err()) {
                 self.add("build.path", "this is not a directory within the repository")
                     .with_hint("for example \"services/api\"");
             }

@@ -61,7 +61,7 @@ impl SpecValidator {
         let is_probed_over_network =
             [&service.liveness, &service.readiness].into_iter().flatten().any(|probe| match probe.check {
                 Check::Http(_) | Check::Tcp | Check::Grpc => true,
-                Check::Exec(_) | Check::OfImage => false,
+                Check::Exec(_) | Check::ImageHealthcheck => false,
             });
         let reason = match (service.routes.is_empty(), is_probed_over_network) {
             (false, _) => "requests are routed to it",

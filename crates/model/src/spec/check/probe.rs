@@ -23,7 +23,7 @@ impl SpecValidator {
                         .related_to(&["health"]);
                 }
             }
-            Check::OfImage => self.errors.push(ValidationError::new(
+            Check::ImageHealthcheck => self.errors.push(ValidationError::new(
                 key_path.clone(),
                 "the image's HEALTHCHECK cannot be configured as a probe",
             )),

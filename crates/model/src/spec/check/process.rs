@@ -107,8 +107,8 @@ impl SpecValidator {
 
 impl TooLong {
     /// The key at which the error is reported.
-    pub fn place(&self) -> KeyPath {
-        match &self.what {
+    pub fn key_path(&self) -> KeyPath {
+        match &self.part {
             OversizedPart::Variable(name) => KeyPath::of("env").key(name.clone()),
             OversizedPart::Argument(index) => KeyPath::of("command").index(*index),
             OversizedPart::All => KeyPath::of("env"),

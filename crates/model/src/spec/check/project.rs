@@ -22,7 +22,9 @@ pub fn project(project: &Project) -> Vec<ValidationError> {
         errors.extend(service(spec).into_iter().map(|error| under_service(name, error)));
     }
 
-    errors.extend(together(&services).into_iter().map(|(index, error)| under_service(&services[index].name, error)));
+    errors.extend(
+        service_relations(&services).into_iter().map(|(index, error)| under_service(&services[index].name, error)),
+    );
     errors
 }
 
@@ -32,7 +34,7 @@ fn under_service(name: &Label, error: ValidationError) -> ValidationError {
 }
 
 /// Validates the relations between a project's services. Each error has the index of the offending service.
-pub fn together(services: &[&Service]) -> Vec<(usize, ValidationError)> {
+pub fn service_relations(services: &[&Service]) -> Vec<(usize, ValidationError)> {
     if services.len() > SERVICES_MAX {
         let message = format!("a project can have at most {SERVICES_MAX} services, this one has {}", services.len());
         return vec![(
@@ -83,7 +85,8 @@ pub fn together(services: &[&Service]) -> Vec<(usize, ValidationError)> {
             if let Some(owner) = exposed.get(port) {
                 let message = format!("`{port}` is already exposed by `{owner}`");
                 let key_path = KeyPath::of("expose").key(port.to_string());
-                errors.push((service_index, ValidationError::conflict(key_path, message, Exposure::ELSEWHERE)));
+                errors
+                    .push((service_index, ValidationError::conflict(key_path, message, Exposure::PORT_CONFLICT_HINT)));
             } else {
                 exposed.insert(port, &service.name);
             }

@@ -24,8 +24,7 @@ impl SpecValidator {
             let key_path = KeyPath::of("redirects").index(index);
             let is_source_valid = match from {
                 RedirectFrom::Host(name) => {
-                    name.parse() == Ok(Host::Exact(name.clone()))
-                        && service.routes.contains(&Route::everything_of(name))
+                    name.parse() == Ok(Host::Exact(name.clone())) && service.routes.contains(&Route::all_paths_of(name))
                 }
                 RedirectFrom::Path(path) => exact_path(path).as_ref() == Ok(path),
                 RedirectFrom::Prefix(path) => path_prefix(path).as_ref() == Ok(path),

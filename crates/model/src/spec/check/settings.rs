@@ -158,7 +158,7 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
 
 fn check_gitops(gitops: &GitOps, validator: &mut SpecValidator) {
     let GitOps { repo, branch: _, path, interval_secs, credential: _, prune: _, allow_hosts } = gitops;
-    if let Some(problem) = repo.as_ref().and_then(|repo| gitops.refuses(repo)) {
+    if let Some(problem) = repo.as_ref().and_then(|repo| gitops.rejection_reason(repo)) {
         validator.push("gitops.repo", problem);
     }
     if let Some(Err(problem)) = path.as_deref().map(crate::spec::gitops::directory) {

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::report::traffic::ResponseDefect;
-use orca_model::route::Absence;
+use orca_model::route::NoBackendReason;
 
 use super::attempt::AttemptError;
 use super::outgoing::OutgoingRequest;
@@ -53,7 +53,7 @@ impl ProxyRequest<'_> {
             let is_last = chosen.is_none_or(|backend| attempts.is_last(service.tries_max(backend.target)));
 
             let failure = match chosen {
-                None if !service.absence.may_end_soon() => return Err(Refusal::Absent(service.absence)),
+                None if !service.absence.may_recover_soon() => return Err(Refusal::Absent(service.absence)),
                 None => None,
                 Some(backend) => match self.attempt(&service, backend, when_busy, outgoing).await {
                     Ok(response) => return Ok(response),
@@ -143,7 +143,7 @@ impl ProxyRequest<'_> {
 impl Service {
     /// The refusal for a service that has no replica.
     fn absence_refusal(&self) -> Refusal {
-        let is_replacing = self.hold.is_some() && self.absence == Absence::Failing;
+        let is_replacing = self.hold.is_some() && self.absence == NoBackendReason::Failing;
         if is_replacing { Refusal::Replacing } else { Refusal::Absent(self.absence) }
     }
 

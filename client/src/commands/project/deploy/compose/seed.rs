@@ -127,7 +127,7 @@ pub async fn plan(
         return Ok(Vec::new());
     }
 
-    let listed = match session.ask(&Request::Volume(VolumeRequest::List)).await {
+    let listed = match session.request(&Request::Volume(VolumeRequest::List)).await {
         Ok(Response::Volumes { volumes }) => volumes,
         Ok(other) => return Err(unexpected(&other)),
         Err(failure) => return Err(failure.fix(SKIP_HINT)),
@@ -265,7 +265,7 @@ pub async fn run(session: &Session, output: &Output, seeds: &[PlannedSeed]) -> R
 
         let request = Seed { volume: seed.volume.clone(), services: seed.services.clone(), source };
         let mut stream = session.stream(&Request::Volume(VolumeRequest::Seed(Box::new(request)))).await?;
-        stream.may_rest();
+        stream.allow_long_pauses();
         loop {
             let message = stream.next::<SeedMessage>().await.and_then(|message| message.ok_or(StreamError::Ended));
             match message.map_err(|error| session.broken(&error))? {

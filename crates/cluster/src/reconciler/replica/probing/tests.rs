@@ -137,7 +137,7 @@ fn the_start_deadline_doubles_until_a_start_succeeds() {
     let mut harness = Harness::start(web());
     harness.run(900, Response::Unavailable, Response::Unavailable);
     assert_eq!(harness.restarts.iter().map(|second| second / 20 * 20).collect::<Vec<_>>(), [120, 360, 840]);
-    let reason = harness.replica.report().last_exit.unwrap().ending;
+    let reason = harness.replica.report().last_exit.unwrap().end_reason;
     assert!(matches!(reason, ExitReason::NotAlive { start_timeout_secs: Some(480), .. }), "{reason:?}");
 
     harness.run(2, Response::OkAfter(0), Response::OkAfter(0));
@@ -161,7 +161,7 @@ fn a_start_is_not_aborted_with_data_or_without_liveness_or_without_results() {
 fn unknown_results_keep_a_replica_ready() {
     let mut harness = Harness::start_ready(web());
     harness.run(300, Response::EngineDown, Response::EngineDown);
-    assert_eq!((harness.replica.phase(), harness.replica.report().trouble), (Phase::Ready, None));
+    assert_eq!((harness.replica.phase(), harness.replica.report().current_error), (Phase::Ready, None));
 }
 
 #[test]

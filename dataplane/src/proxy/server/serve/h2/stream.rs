@@ -95,7 +95,7 @@ pub async fn run(connection: Rc<Connection>, shared: Rc<SharedState>, stream: Ac
     let worker = Rc::clone(&connection.worker);
     let _open = worker.open();
     // Held while the request may still be sent to a replica.
-    let mut request_source = Some(worker.metrics.chooser());
+    let mut request_source = Some(worker.metrics.request_source());
 
     let activity = Arc::new(ActivityTracker::of_stream(worker.clock()));
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;

@@ -9,8 +9,8 @@ use crate::time::Timestamp;
 
 /// The response to a question about the cluster: possible causes, and the evidence for them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct Answer {
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Answer"))]
+pub struct AskResult {
     pub at: Timestamp,
     /// One sentence without a final period.
     pub summary: String,
@@ -78,7 +78,7 @@ pub enum Kind {
     Node,
 }
 
-impl Answer {
+impl AskResult {
     /// Adds the evidence unless it is already listed, and returns its number.
     pub fn number(&mut self, evidence: Evidence) -> u32 {
         if let Some(known) = self.evidence.iter().find(|known| Evidence { number: 0, ..(*known).clone() } == evidence) {
@@ -111,7 +111,8 @@ pub struct Claim {
     pub cites: Vec<u32>,
     /// Whether the claim cites no existing evidence.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub unfounded: bool,
+    #[serde(rename = "unfounded")]
+    pub is_unsupported: bool,
     /// Whether the claim is the last of its paragraph.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ends_paragraph: bool,
@@ -127,7 +128,7 @@ impl Claim {
             }
         }
 
-        self.unfounded = self.cites.is_empty();
+        self.is_unsupported = self.cites.is_empty();
     }
 }
 
